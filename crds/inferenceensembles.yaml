@@ -87,13 +87,15 @@ spec:
               message: autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`
               reason: FieldValueInvalid
               fieldPath: .objective
-            - rule: self.inputs.map(t, t.name) == oldSelf.inputs.map(t, t.name) && self.inputs.all(t, oldSelf.inputs.exists(o,
-                o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))
+            - rule: has(self.transforms) || has(oldSelf.transforms) || (self.inputs.map(t, !has(t.stack), t.name) == oldSelf.inputs.map(t,
+                !has(t.stack), t.name) && self.inputs.all(t, has(t.stack) || oldSelf.inputs.exists(o, o.name == t.name &&
+                o.datatype == t.datatype && o.shape == t.shape)))
               message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble'
               reason: FieldValueInvalid
               fieldPath: .inputs
-            - rule: self.outputs.map(t, t.name) == oldSelf.outputs.map(t, t.name) && self.outputs.all(t, oldSelf.outputs.exists(o,
-                o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))
+            - rule: has(self.transforms) || has(oldSelf.transforms) || (self.outputs.map(t, !has(t.stack), t.name) == oldSelf.outputs.map(t,
+                !has(t.stack), t.name) && self.outputs.all(t, has(t.stack) || oldSelf.outputs.exists(o, o.name == t.name &&
+                o.datatype == t.datatype && o.shape == t.shape)))
               message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble'
               reason: FieldValueInvalid
               fieldPath: .outputs
@@ -564,7 +566,8 @@ spec:
                       - GPU
                       - CPU
                       - Simulated
-                      description: Device kinds on which the member may run.
+                      description: Device kinds on which the member may run. A format that computes only on CPUs, such as
+                        a tree model, gets no GPU unless CPU is excluded here or in `devices.kinds`.
                       maxItems: 3
                       minItems: 1
                       type: array

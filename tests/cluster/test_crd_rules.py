@@ -241,6 +241,10 @@ def test_tensor_signatures_are_immutable(control_plane: ControlPlane, namespace:
     longer = [{**tensor, "maxLength": 2048} for tensor in inputs]
     changed = admin.merge(path, {"spec": {"inputs": longer, "combination": {"rule": "Median"}, "replicas": 0}})
     assert changed["spec"]["inputs"][0]["maxLength"] == 2048
+    for width in (10, 20):  # clients do not send a stacked input
+        stacked = {"name": "level1", "datatype": "FP32", "shape": [width], "stack": {"groups": [["a"]]}}
+        admin.merge(path, {"spec": {"inputs": [*inputs, stacked]}})
+    admin.merge(path, {"spec": {"inputs": inputs}})
 
 
 def test_profile_identity_is_immutable(control_plane: ControlPlane, namespace: str) -> None:

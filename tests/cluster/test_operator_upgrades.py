@@ -18,7 +18,7 @@ import yaml
 
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
-from support.testbed.operating import ENSEMBLES, Operator, Space, is_ready
+from support.testbed.operating import ENSEMBLES, Operator, Space, is_ready, tree_ensemble
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
@@ -222,3 +222,25 @@ def test_fields_of_later_crds_are_ignored_and_reported(
 
         wait_for(is_reported, "the report of the unknown fields")
         assert before < space.list_pod_uids("one")
+
+
+def test_trees_keep_their_gpu_until_the_next_rollout(
+    space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_gpu_pods() -> list[str]:
+        limits = {pod["metadata"]["uid"]: pod["spec"]["containers"][0]["resources"]["limits"] for pod in space.pods()}
+        return [uid for uid, limit in limits.items() if "nvidia.com/gpu" in limit]
+
+    space.profiles("a", device_type="cpu-1", seconds=0.004, memory_mib=100)
+    with running(space, sources("a490328a"), ROOT / "crds", monkeypatch):
+        space.plane.admin.apply(tree_ensemble("trees", space.namespace, "a"))
+        space.wait("trees", "UpToDate")
+    (first,) = list_gpu_pods()
+
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        space.plane.admin.apply(tree_ensemble("trees", space.namespace, "a", replicas=2))
+        wait_for(lambda: space.status("trees").get("readyReplicas") == 2, "a second replica")
+        assert list_gpu_pods() == [first]
+
+        space.plane.admin.apply(tree_ensemble("trees", space.namespace, "a", replicas=2, restartedAt="1"))
+        wait_for(lambda: space.is_current("trees", "UpToDate") and not list_gpu_pods(), "replicas without GPUs")

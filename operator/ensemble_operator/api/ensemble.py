@@ -85,10 +85,20 @@ class MemberSpec(Member):
     )
     device_kinds: DeviceKinds = Field(
         tuple(DeviceKind),
-        description="Device kinds on which the member may run.",
+        description=(
+            "Device kinds on which the member may run. A format that computes only on CPUs, such as a tree model, "
+            "gets no GPU unless CPU is excluded here or in `devices.kinds`."
+        ),
         json_schema_extra=SET,
     )
     fuse: bool = Field(True, description="Fuse the member with others of the same architecture if that is faster.")
+
+    @property
+    def is_cpu_only(self) -> bool:
+        """Whether neither the model nor its preprocessing can compute on a GPU."""
+        if not format_info(self.model.format).is_tabular:
+            return False
+        return self.prepare is None or format_info(self.prepare.format).is_tokenizer
 
     @model_validator(mode="after")
     def _check_model_predicts(self) -> Self:
@@ -237,6 +247,13 @@ class EnsembleSpec(Schema):
     def request_signature(self) -> ItemSignature:
         """What clients send and receive for one item. It is derived at each access."""
         return derive_request_signature(self)
+
+    def get_device_kinds(self, member: MemberSpec) -> tuple[DeviceKind, ...]:
+        """Return the kinds to profile and plan a member on: its `deviceKinds`, without a GPU that would stay idle."""
+        kinds = member.device_kinds
+        if member.is_cpu_only and DeviceKind.CPU in kinds and DeviceKind.CPU in self.devices.effective_kinds:
+            return tuple(kind for kind in kinds if kind is not DeviceKind.GPU)
+        return kinds
 
     @property
     def gpu_frameworks(self) -> frozenset[str]:

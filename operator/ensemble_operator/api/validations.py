@@ -61,10 +61,15 @@ _LOCATION_RULES = (
 
 
 def _immutable(tensors: str) -> Validation:
-    """Forbid changes to names, types and shapes, on which clients depend. `maxLength` may change."""
+    """Forbid changes to names, types and shapes, on which clients depend. `maxLength` may change.
+
+    Clients see neither stacked inputs nor the tensors behind transforms. `api.signature` covers what they see instead.
+    """
+    names = f"{tensors}.map(t, !has(t.stack), t.name)"
     return Validation(
-        f"self.{tensors}.map(t, t.name) == oldSelf.{tensors}.map(t, t.name) && self.{tensors}.all(t, "
-        f"oldSelf.{tensors}.exists(o, o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))",
+        "has(self.transforms) || has(oldSelf.transforms) || "
+        f"(self.{names} == oldSelf.{names} && self.{tensors}.all(t, has(t.stack) || "
+        f"oldSelf.{tensors}.exists(o, o.name == t.name && o.datatype == t.datatype && o.shape == t.shape)))",
         "names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble",
         f".{tensors}",
     )

@@ -23,6 +23,8 @@ _MAX_TIMING_NOISE = 3
 
 def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bool:
     """Return whether the member is a candidate for fusion on this device kind, so that fusion must be profiled."""
+    if kind not in spec.get_device_kinds(member):
+        return False
     if any(other.partition is not None for other in spec.members):
         return False  # partitioned ensembles are planned on device pairs
     if any(output.kind is OutputKind.DETECTION for output in spec.outputs):

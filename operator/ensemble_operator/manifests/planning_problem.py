@@ -82,8 +82,8 @@ def select_usable_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tupl
     kinds = spec.devices.effective_kinds
     found = tuple(device for device in devices if device.kind in kinds)
     for i, member in enumerate(spec.members):
-        if not any(device.kind in member.device_kinds for device in found):
-            wanted = ", ".join(kind.value for kind in kinds if kind in member.device_kinds)
+        if not _filter_devices(spec, member, found):
+            wanted = ", ".join(kind.value for kind in kinds if kind in spec.get_device_kinds(member))
             raise DeviceUnavailableError(
                 f"spec.members[{i}]: '{member.name}' may run on {wanted}; no such device is available"
             )
@@ -96,9 +96,7 @@ def _limit_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Devic
     if most is None or len(devices) <= most:
         return tuple(devices)
     ranked = sorted(devices, key=lambda device: (_KINDS_BY_SPEED.index(device.kind), -device.memory_bytes))
-    needed = dict.fromkeys(
-        next(device.name for device in ranked if device.kind in member.device_kinds) for member in spec.members
-    )
+    needed = dict.fromkeys(_filter_devices(spec, member, ranked)[0].name for member in spec.members)
     if len(needed) > most:
         raise DeviceUnavailableError(f"spec.devices.max: {most}; the members' deviceKinds need {len(needed)} devices")
     chosen = list(dict.fromkeys((*needed, *(device.name for device in ranked))))[:most]
@@ -114,7 +112,7 @@ def list_required_profiles(
 ) -> Iterator[ProfileRequest]:
     """Yield the profiles that planning needs: each member on each device type that it may use."""
     for member in spec.members:
-        for device_type in _list_device_types(member, devices):
+        for device_type in _list_device_types(spec, member, devices):
             yield ProfileRequest(digests[member.name], device_type, member.precision.value, member.batch_sizes)
 
 
@@ -123,7 +121,7 @@ def list_required_pair_profiles(
 ) -> Iterator[ProfileRequest]:
     """Yield the profiles of members with `partition` on each type of device pair."""
     for member in spec.members:
-        for device_type in pair_types(_filter_devices(member, devices)) if member.partition is not None else ():
+        for device_type in pair_types(_filter_devices(spec, member, devices)) if member.partition is not None else ():
             digest, precision = digests[member.name], member.precision.value
             yield ProfileRequest(digest, device_type, precision, member.batch_sizes, member.partition)
 
@@ -154,12 +152,12 @@ def build_problem(
     members = []
     isolated, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
     for i, member in enumerate(spec.members):
-        digest, types = digests[member.name], _list_device_types(member, devices)
+        digest, types = digests[member.name], _list_device_types(spec, member, devices)
         whole = _select_profiles(member, digest, types, profiles)
         for device_type in whole.keys() & isolated:
             points = tuple(point.one_by_one() for point in whole[device_type].points)
             whole[device_type] = replace(whole[device_type], points=points)
-        split_types = possible_pair_types(_filter_devices(member, devices)) if pairs and member.partition else ()
+        split_types = possible_pair_types(_filter_devices(spec, member, devices)) if pairs and member.partition else ()
         split = _select_profiles(member, digest, split_types, profiles, member.partition)
         if not whole and not split:
             raise ManifestError(
@@ -192,12 +190,13 @@ def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -
     }
 
 
-def _list_device_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(device.type for device in devices if device.kind in member.device_kinds))
+def _list_device_types(spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(device.type for device in _filter_devices(spec, member, devices)))
 
 
-def _filter_devices(member: MemberSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
-    return tuple(device for device in devices if device.kind in member.device_kinds)
+def _filter_devices(spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
+    kinds = spec.get_device_kinds(member)
+    return tuple(device for device in devices if device.kind in kinds)
 
 
 def _select_profiles(

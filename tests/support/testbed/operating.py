@@ -148,6 +148,15 @@ def ensemble(name: str, namespace: str, members: Mapping[str, float] | None = No
     }
 
 
+def tree_ensemble(name: str, namespace: str, member: str, **spec: Any) -> Manifest:
+    """An ensemble of one AutoGluon fold that names no device kinds, as `init` of a490328a wrote it."""
+    body = ensemble(name, namespace, {member: 1.0}, devices={}, **spec)
+    (fold,) = body["spec"]["members"]
+    del fold["deviceKinds"]
+    fold["model"] |= {"format": "AutoGluon", "allowPickle": True}
+    return body
+
+
 def profile(
     member: str, namespace: str, device_type: str = A100, *, seconds: float = 0.002, memory_mib: float = 4096
 ) -> Manifest:

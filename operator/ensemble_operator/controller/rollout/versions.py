@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
+from ensemble_operator.api.signature import list_breaking_changes
 from ensemble_operator.api.status import PROMOTE, UNDECIDED_PHASES
 from ensemble_operator.controller.decision import Candidate, PendingSpec, Rollback, RolloutDecision
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord, to_canonical_json
@@ -93,6 +94,16 @@ class VersionSelector:
         if isinstance(begun, Candidate):
             return self._offer_candidate(begun, good)
         return Selection(spec, self._build_rollout(digests, version, begun, good=good))
+
+    def find_breaking_change(self, spec: EnsembleSpec, spec_revision: SpecRevision | None) -> str | None:
+        """Return how the desired spec would break the clients of the last good one, or None."""
+        stored = find_last_good(self.history)
+        if stored is None or stored.spec_revision == spec_revision:
+            return None
+        good = self._restore(stored, spec)
+        if good is None:
+            return None
+        return next(list_breaking_changes(good.spec.request_signature, spec.request_signature), None)
 
     def select_fallback(self, desired: Selection | None, autoscaled_replicas: int) -> Selection | None:
         """Return the last good spec for an ensemble whose desired spec is blocked, or None if it has none.

@@ -41,6 +41,7 @@ from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.controller.scheduler.demand import (
     Demand,
+    add_legacy_problem,
     allocate_rolling,
     build_constraints,
     build_request,
@@ -206,6 +207,9 @@ class _SchedulingCycle:
         selector = self._build_selector(record)
         if (unsupported := selector.check_pinned_image(spec, hashes)) is not None:
             return Draft(Decision()).block(BlockReason.OLD_RUNTIME, unsupported)
+        if change := selector.find_breaking_change(spec, hashes[1] if hashes else None):
+            message = f"spec: {change}, which would break clients of the endpoint and needs another ensemble"
+            return Draft(Decision()).block(BlockReason.INVALID, message)
         selection = selector.select(spec, digests, hashes)
 
         # 3. Find its devices and profiles.
@@ -332,6 +336,7 @@ class _SchedulingCycle:
             return draft.wait(explain_no_devices(context.constraints, self._capacity))
         try:
             problem = self._cache.get_problem(demand, kinds, context.table, is_fallback=is_fallback)
+            demand = add_legacy_problem(demand, kinds, context.table)
         except EnsembleError as error:
             return draft.block_for_capacity(str(error))
         if demand.spec.transforms and problem.transform is None:  # it has their cost and the digests of their files
@@ -443,6 +448,7 @@ class _SchedulingCycle:
             live_pods={(d.node, d.name): (self._pods.keys[p.uid][1], p.uid) for p in serving for d in p.devices},
             ready_pods=demand.ready_pods,
             pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
+            legacy_problem=demand.legacy_problem,
         )
         problem = assign_transform_cores(demand, problem, max_devices, self._inventory.nodes, pods)
         movable = find_movable_replicas(spec, pods, self._capacity.nodes)

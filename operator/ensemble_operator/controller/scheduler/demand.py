@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 
-from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Replan, Strategy
 from ensemble_operator.controller.decision import Nomination, ObjectKey, StageRatios, have_ratios_drifted
@@ -35,10 +35,12 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.manifests.fusion import has_single_gpu_process
+from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
 from ensemble_operator.planner import Plan, Problem, TransformStage
+from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3
@@ -109,6 +111,8 @@ class Demand:
     """See `Holdings.ready_pods`."""
     observed_rate: float | None = None
     """See `ReplicaDemand.observed_rate`."""
+    legacy_problem: Problem | None = None
+    """See `Holdings.legacy_problem`."""
 
     @property
     def max_surge(self) -> int:
@@ -129,6 +133,19 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
         frameworks=spec.gpu_frameworks,
         sharing=spec.devices.sharing is not None,
     )
+
+
+def add_legacy_problem(demand: Demand, devices: Sequence[Device], table: ProfileTable) -> Demand:
+    """Let running replicas keep the GPUs of their CPU-only members, so that an upgrade restarts no pod."""
+    spec = demand.spec
+    cpu_only = {member.name for member in spec.members if spec.get_device_kinds(member) != member.device_kinds}
+    if not any(cpu_only & names for names in demand.accelerated.values()):
+        return demand
+    # Without CPU among the spec's kinds, every member keeps the kinds that it declares.
+    declared = spec.model_copy(update={"devices": DeviceChoice(kinds=(DeviceKind.GPU,))})
+    declared = with_stage_ratios(declared, demand.reached)
+    problem = build_problem(declared, demand.digests, devices, table, pairs=True, folds=True)
+    return replace(demand, legacy_problem=problem)
 
 
 def get_device_limit(spec: EnsembleSpec, problem: Problem, max_devices: int | None) -> int:
@@ -219,7 +236,8 @@ def _pod_overhead(demand: Demand, transform: TransformStage | None) -> tuple[int
 
 def _gpu_only_members(demand: Demand) -> dict[int, frozenset[str]]:
     """Return, by replica, the members that must stay on GPUs, except those that the spec now restricts to CPU."""
-    gpu_capable = {member.name for member in demand.spec.members if DeviceKind.GPU in member.device_kinds}
+    spec = demand.spec
+    gpu_capable = {member.name for member in spec.members if DeviceKind.GPU in spec.get_device_kinds(member)}
     return {replica: members & gpu_capable for replica, members in demand.accelerated.items() if members & gpu_capable}
 
 

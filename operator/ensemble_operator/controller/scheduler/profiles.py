@@ -150,7 +150,8 @@ def find_missing_profiles(
     found: dict[ProfileKey, MissingProfile] = {}
     for member in spec.members:
         digest = digests.get(member.name)
-        usable = [device for device in devices if device.kind in member.device_kinds]
+        kinds = spec.get_device_kinds(member)
+        usable = [device for device in devices if device.kind in kinds]
         split = [type_ for type_ in possible_pair_types(usable) if type_ in pairs and member.partition is not None]
         wholes = ((device.type, None) for device in usable)
         for type_, partition in (*wholes, *((type_, member.partition) for type_ in split)):
@@ -253,7 +254,8 @@ class ProfilingDevices:
 
 def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
     """Return whether every member can run on a device of an existing node."""
-    return all(any(device.kind in member.device_kinds for device in offer.kinds) for member in spec.members)
+    offered = {device.kind for device in offer.kinds}
+    return all(offered.intersection(spec.get_device_kinds(member)) for member in spec.members)
 
 
 def profiles_for_scale_up(

@@ -131,7 +131,7 @@ class ReplicaScaler:
         running = {min(len(replica.devices), limit) for replica in demand.held.values()}
         candidates = sorted({*list_replica_sizes(limit), *running})
         can_use_gpus = DeviceKind.GPU in demand.constraints.kinds
-        on_gpus = frozenset(m.name for m in spec.members if can_use_gpus and DeviceKind.GPU in m.device_kinds)
+        on_gpus = frozenset(m.name for m in spec.members if can_use_gpus and DeviceKind.GPU in spec.get_device_kinds(m))
         for members in dict.fromkeys((on_gpus, on_gpus if request.demand.gpu_members else frozenset())):
             for devices in filter(None, candidates[-1:] if spec.devices.simulated else candidates):
                 if sizes.goodput and (sizes.gpu_members != members or demand.spec.devices.sharing):

@@ -11,7 +11,7 @@ from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.importers.base import ImportedEnsemble, Importer, ImportRequest
 from ensemble_operator.messages import format_names
 from ensemble_operator.runtime_client import run_runtime_command
-from ensemble_runtime.config import Hosting, ModelFormat, Rule
+from ensemble_runtime.config import DeviceKind, Hosting, ModelFormat, Rule
 from ensemble_runtime.integrations.autogluon.commands import IMPORT_PREDICTOR, PredictorImportRequest
 from ensemble_runtime.integrations.autogluon.versions import read_versions
 from ensemble_runtime.versions.pins import Pins
@@ -61,7 +61,8 @@ def _build_member(fold: Mapping[str, Any], request: ImportRequest, versions: Pin
     source = request.pin_file(request.export_folder / fold["file"])
     level = {"level": fold["level"]} if fold["level"] > 1 else {}
     model = {**source, "format": ModelFormat.AUTOGLUON.value, "allowPickle": True, "trainedWith": list(versions)}
-    return {"name": fold["name"], **level, "weight": fold["weight"], "batchSizes": _BATCH_SIZES, "model": model}
+    planning = {"deviceKinds": [DeviceKind.CPU.value], "batchSizes": _BATCH_SIZES}
+    return {"name": fold["name"], **level, "weight": fold["weight"], **planning, "model": model}
 
 
 def _report(result: Mapping[str, Any], decisions: Decisions) -> None:
