@@ -79,6 +79,7 @@ nav:
       - how-to/node-maintenance.md
       - how-to/share-gpus.md
       - how-to/share-a-cluster.md
+      - how-to/adapt-pods.md
       - how-to/cluster-add-ons.md
       - how-to/transforms.md
       - how-to/write-a-plugin.md

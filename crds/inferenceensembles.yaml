@@ -2157,9 +2157,186 @@ spec:
                     description: Labels that a node must have.
                     maxProperties: 32
                     type: object
+                  affinity:
+                    description: Node affinity, as in Kubernetes.
+                    type: object
+                    properties:
+                      nodeAffinity:
+                        description: Required and preferred nodes.
+                        type: object
+                        properties:
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            description: Nodes that pods may run on.
+                            type: object
+                            properties:
+                              nodeSelectorTerms:
+                                description: A node must match one of these terms.
+                                maxItems: 16
+                                minItems: 1
+                                type: array
+                                items:
+                                  description: Conditions that a node must all meet.
+                                  type: object
+                                  properties:
+                                    matchExpressions:
+                                      description: Conditions on labels.
+                                      maxItems: 16
+                                      type: array
+                                      items:
+                                        description: A condition on a label of a node.
+                                        type: object
+                                        properties:
+                                          key:
+                                            description: Label key.
+                                            maxLength: 317
+                                            pattern: ^([a-z0-9][-a-z0-9.]*/)?[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?$
+                                            type: string
+                                          operator:
+                                            description: Comparison.
+                                            enum:
+                                            - In
+                                            - NotIn
+                                            - Exists
+                                            - DoesNotExist
+                                            - Gt
+                                            - Lt
+                                            type: string
+                                          values:
+                                            description: Values to compare with.
+                                            maxItems: 64
+                                            type: array
+                                            items:
+                                              maxLength: 63
+                                              pattern: ^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$
+                                              type: string
+                                        required:
+                                        - key
+                                        - operator
+                                    matchFields:
+                                      description: Conditions on the name.
+                                      maxItems: 16
+                                      type: array
+                                      items:
+                                        description: A condition on the name of a node.
+                                        type: object
+                                        properties:
+                                          key:
+                                            description: Field of the node.
+                                            enum:
+                                            - metadata.name
+                                            type: string
+                                          operator:
+                                            description: Comparison.
+                                            enum:
+                                            - In
+                                            - NotIn
+                                            type: string
+                                          values:
+                                            description: Name of the node.
+                                            maxItems: 1
+                                            minItems: 1
+                                            type: array
+                                            items:
+                                              maxLength: 253
+                                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                              type: string
+                                        required:
+                                        - key
+                                        - operator
+                                        - values
+                            required:
+                            - nodeSelectorTerms
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            description: Nodes that new replicas prefer, if their devices are about as fast.
+                            maxItems: 16
+                            type: array
+                            items:
+                              description: Nodes that are chosen before others.
+                              type: object
+                              properties:
+                                weight:
+                                  description: Added to the score of the nodes that match.
+                                  maximum: 100
+                                  minimum: 1
+                                  type: integer
+                                preference:
+                                  description: The nodes.
+                                  type: object
+                                  properties:
+                                    matchExpressions:
+                                      description: Conditions on labels.
+                                      maxItems: 16
+                                      type: array
+                                      items:
+                                        description: A condition on a label of a node.
+                                        type: object
+                                        properties:
+                                          key:
+                                            description: Label key.
+                                            maxLength: 317
+                                            pattern: ^([a-z0-9][-a-z0-9.]*/)?[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?$
+                                            type: string
+                                          operator:
+                                            description: Comparison.
+                                            enum:
+                                            - In
+                                            - NotIn
+                                            - Exists
+                                            - DoesNotExist
+                                            - Gt
+                                            - Lt
+                                            type: string
+                                          values:
+                                            description: Values to compare with.
+                                            maxItems: 64
+                                            type: array
+                                            items:
+                                              maxLength: 63
+                                              pattern: ^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$
+                                              type: string
+                                        required:
+                                        - key
+                                        - operator
+                                    matchFields:
+                                      description: Conditions on the name.
+                                      maxItems: 16
+                                      type: array
+                                      items:
+                                        description: A condition on the name of a node.
+                                        type: object
+                                        properties:
+                                          key:
+                                            description: Field of the node.
+                                            enum:
+                                            - metadata.name
+                                            type: string
+                                          operator:
+                                            description: Comparison.
+                                            enum:
+                                            - In
+                                            - NotIn
+                                            type: string
+                                          values:
+                                            description: Name of the node.
+                                            maxItems: 1
+                                            minItems: 1
+                                            type: array
+                                            items:
+                                              maxLength: 253
+                                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                              type: string
+                                        required:
+                                        - key
+                                        - operator
+                                        - values
+                              required:
+                              - weight
+                              - preference
+                    required:
+                    - nodeAffinity
                   tolerations:
                     default: []
-                    description: Tolerations added to the pods, besides nvidia.com/gpu.
+                    description: Tolerations of the pods. Those with GPUs also tolerate nvidia.com/gpu.
                     maxItems: 32
                     type: array
                     items:
@@ -2291,6 +2468,249 @@ spec:
                         description: Resource limits.
                         maxProperties: 16
                         type: object
+                  env:
+                    description: Environment variables, as in Kubernetes. The Helm value `placementPolicy` limits them.
+                    maxLength: 64
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                    items:
+                      description: An environment variable.
+                      type: object
+                      properties:
+                        name:
+                          description: Name of the variable.
+                          maxLength: 128
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                        value:
+                          description: Its value.
+                          maxLength: 4096
+                          type: string
+                        valueFrom:
+                          description: The source of its value.
+                          type: object
+                          properties:
+                            configMapKeyRef:
+                              description: A key of a ConfigMap.
+                              type: object
+                              properties:
+                                name:
+                                  description: Name of the object.
+                                  maxLength: 253
+                                  pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                  type: string
+                                key:
+                                  description: Key to read.
+                                  maxLength: 253
+                                  pattern: ^[-._A-Za-z0-9]+$
+                                  type: string
+                                optional:
+                                  description: Whether it may be missing.
+                                  type: boolean
+                              required:
+                              - name
+                              - key
+                            secretKeyRef:
+                              description: A key of a Secret that the administrator allows.
+                              type: object
+                              properties:
+                                name:
+                                  description: Name of the object.
+                                  maxLength: 253
+                                  pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                  type: string
+                                key:
+                                  description: Key to read.
+                                  maxLength: 253
+                                  pattern: ^[-._A-Za-z0-9]+$
+                                  type: string
+                                optional:
+                                  description: Whether it may be missing.
+                                  type: boolean
+                              required:
+                              - name
+                              - key
+                            fieldRef:
+                              description: A field of the pod.
+                              type: object
+                              properties:
+                                fieldPath:
+                                  description: The field, such as `spec.nodeName`.
+                                  maxLength: 350
+                                  pattern: ^(metadata\.(name|namespace|uid|(labels|annotations)\['[-A-Za-z0-9_./]+'\])|spec\.(nodeName|serviceAccountName)|status\.(hostIP|podIP)s?)$
+                                  type: string
+                              required:
+                              - fieldPath
+                      required:
+                      - name
+                  volumes:
+                    description: 'Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim or emptyDir.'
+                    maxLength: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                    items:
+                      description: A volume with exactly one source. Host paths, CSI drivers and ServiceAccount tokens are
+                        not among them.
+                      type: object
+                      x-kubernetes-validations:
+                      - rule: '[has(self.configMap), has(self.secret), has(self.persistentVolumeClaim), has(self.emptyDir)].exists_one(given,
+                          given)'
+                        message: expected exactly one of configMap, secret, persistentVolumeClaim, emptyDir
+                        reason: FieldValueInvalid
+                      properties:
+                        name:
+                          description: Name that `volumeMounts` refers to.
+                          maxLength: 58
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        configMap:
+                          description: A ConfigMap.
+                          type: object
+                          properties:
+                            items:
+                              description: 'Keys to mount. Default: all.'
+                              maxItems: 64
+                              type: array
+                              items:
+                                description: The file for one key of a ConfigMap or of a Secret.
+                                type: object
+                                properties:
+                                  key:
+                                    description: Key to mount.
+                                    maxLength: 253
+                                    pattern: ^[-._A-Za-z0-9]+$
+                                    type: string
+                                  path:
+                                    description: Path of its file in the volume.
+                                    maxLength: 256
+                                    pattern: ^\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*(/\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*)*$
+                                    type: string
+                                required:
+                                - key
+                                - path
+                            defaultMode:
+                              description: Permissions of the files.
+                              maximum: 511
+                              minimum: 0
+                              type: integer
+                            optional:
+                              description: Whether the object may be missing.
+                              type: boolean
+                            name:
+                              description: Name of the ConfigMap.
+                              maxLength: 253
+                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                              type: string
+                          required:
+                          - name
+                        secret:
+                          description: A Secret that the administrator allows.
+                          type: object
+                          properties:
+                            items:
+                              description: 'Keys to mount. Default: all.'
+                              maxItems: 64
+                              type: array
+                              items:
+                                description: The file for one key of a ConfigMap or of a Secret.
+                                type: object
+                                properties:
+                                  key:
+                                    description: Key to mount.
+                                    maxLength: 253
+                                    pattern: ^[-._A-Za-z0-9]+$
+                                    type: string
+                                  path:
+                                    description: Path of its file in the volume.
+                                    maxLength: 256
+                                    pattern: ^\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*(/\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*)*$
+                                    type: string
+                                required:
+                                - key
+                                - path
+                            defaultMode:
+                              description: Permissions of the files.
+                              maximum: 511
+                              minimum: 0
+                              type: integer
+                            optional:
+                              description: Whether the object may be missing.
+                              type: boolean
+                            secretName:
+                              description: Name of the Secret.
+                              maxLength: 253
+                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                              type: string
+                          required:
+                          - secretName
+                        persistentVolumeClaim:
+                          description: A PersistentVolumeClaim.
+                          type: object
+                          properties:
+                            claimName:
+                              description: Name of the claim.
+                              maxLength: 253
+                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                              type: string
+                            readOnly:
+                              description: Claims are always read-only.
+                              enum:
+                              - true
+                              type: boolean
+                          required:
+                          - claimName
+                        emptyDir:
+                          description: A scratch directory.
+                          type: object
+                          properties:
+                            medium:
+                              description: 'Memory counts against the pod''s limit. Default: the node''s disk.'
+                              enum:
+                              - Memory
+                              type: string
+                            sizeLimit:
+                              description: Maximum size.
+                              maxLength: 32
+                              pattern: ^[0-9]+(\.[0-9]+)?(m|k|Ki|Mi|Gi|Ti|M|G|T)?$
+                              type: string
+                      required:
+                      - name
+                  volumeMounts:
+                    description: Mounts of the volumes, as in Kubernetes. The Helm value `placementPolicy` limits their paths.
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - mountPath
+                    x-kubernetes-list-type: map
+                    items:
+                      description: The place of a volume in the container.
+                      type: object
+                      properties:
+                        name:
+                          description: Name of an entry of `volumes`.
+                          maxLength: 58
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        mountPath:
+                          description: Absolute path in the container.
+                          maxLength: 256
+                          pattern: ^(/\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*)+/?$
+                          type: string
+                        subPath:
+                          description: Part of the volume to mount.
+                          maxLength: 256
+                          pattern: ^\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*(/\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*)*$
+                          type: string
+                        readOnly:
+                          description: Whether an emptyDir is read-only. Other volumes always are.
+                          type: boolean
+                      required:
+                      - name
+                      - mountPath
                   devicePinning:
                     default: Prefer
                     description: 'Strict: use only GPUs that can be requested individually (ResourceSlices). Prefer: on other

@@ -147,6 +147,8 @@ def _walk_fields(prefix: str, schema: Schema) -> Iterator[tuple[str, Schema, boo
     """Yield the relative path, schema and required flag of every field below a schema, parents first."""
     for name, child in schema.get("properties", {}).items():
         yield f"{prefix}{name}", child, name in schema.get("required", ())
+        if name == "nodeAffinity":  # it has all the fields of Kubernetes' type, whose paths are too long for a table
+            continue
         yield from _walk_fields(f"{prefix}{name}{'[]' if 'items' in child else ''}.", _item_schema(child))
 
 

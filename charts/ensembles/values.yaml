@@ -67,6 +67,16 @@ runtime:
   pullPolicy: IfNotPresent
   # Platforms of these images, e.g. [linux/amd64, linux/arm64]. Other nodes are not used. Default: the operator's platform.
   platforms: []
+  # Certificate authorities in PEM that the pods trust besides the public ones, e.g. with --set-file.
+  caCertificates: ""
+  # The proxy through which the pods reach model stores.
+  proxy:
+    # Proxy for http:// addresses, e.g. http://proxy.example.com:3128.
+    http: ""
+    # Proxy for https:// addresses.
+    https: ""
+    # Hosts and domains to reach directly, besides localhost, .svc, .cluster.local and the clouds' metadata servers.
+    noProxy: []
 
 # Number of operator pods. One is elected leader, and the others are standbys for high availability.
 replicaCount: 1
@@ -87,6 +97,21 @@ crossNamespacePreemption: PriorityClass
 
 # Allow ensembles to run their authors' code: members and preprocessing steps in format Python, and spec.placement.image.
 allowCustomCode: false
+
+# Allow custom code in these namespaces only. A * matches any text.
+customCodeNamespaces: []
+
+# Allow pickles, and the Python modules that they import, in all namespaces. If false, they count as custom code.
+allowPickle: true
+
+# What spec.placement may add to pods.
+placementPolicy:
+  # Environment variables besides the built-in list. A * matches any text.
+  env: []
+  # Directories for volume mounts besides /data and /mnt.
+  mountPaths: []
+  # Secrets that variables and volumes may refer to. A * matches any text.
+  secrets: []
 
 inventory:
   # A static list of nodes and GPUs, which overrides node labels and ResourceSlices.

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from ensemble_runtime.util.optional_dependencies import run_main
+from ensemble_runtime.util.trust import trust_private_authorities
 
 
 def ensemblectl() -> None:
     """Run `ensemblectl`."""
+    trust_private_authorities()  # scoring pods run this command
     run_main("ensemble_operator.cli.main", "ensemblectl")
 
 

@@ -23,6 +23,7 @@ from ensemble_runtime.errors import EnsembleError, ManifestError
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
 from ensemble_runtime.util.optional_dependencies import install_hint, reduce_garbage_collection
+from ensemble_runtime.util.trust import trust_private_authorities
 
 _LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR")
 
@@ -31,6 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code (see `ensemble_runtime.errors`)."""
     arguments = sys.argv[1:] if arguments is None else arguments
     words = [word for word in arguments if not word.startswith("-") and word not in _LOG_LEVELS]
+    trust_private_authorities()
     options = argparse.Namespace(termination_message=None)
     try:
         _build_parser(words[0] if words else "").parse_args(arguments, options)

@@ -60,7 +60,7 @@ def test_a_pool_grows_from_zero_and_shrinks_when_idle(kwok: Kwok, space: Space, 
     assert space.condition("digits", "Degraded")[0] == "False"
     wait_for(lambda: bool(space.pods("digits")), "the pending pod")
     (before,) = space.pods("digits")
-    assert before["spec"]["nodeSelector"] == LABELS and "affinity" not in before["spec"]
+    assert before["spec"]["nodeSelector"] == LABELS and "matchFields" not in str(before["spec"]["affinity"])
 
     group = Group("a100", template())
     with Autoscaler(kwok, group):

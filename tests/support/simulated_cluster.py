@@ -17,6 +17,7 @@ from ensemble_operator.controller.kube.client import KubeError, Listing
 from ensemble_operator.controller.kube.resources import Resource
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION
@@ -209,7 +210,7 @@ class SimulatedCluster:
 
     def restart_operator(self) -> None:
         worker = InProcessScheduler()
-        worker.scheduler.allow_custom_code = self.settings.allow_custom_code
+        worker.scheduler.policy = TenantPolicy.from_settings(self.settings)
         sources = {getattr(resources, name): "" for name in _SOURCES}
         self.metrics = Metrics()
         self.operator = reconciler.Reconciler(self.settings, self.api, ObjectCache(), worker, self.metrics, sources)

@@ -65,6 +65,24 @@ spec:
               value: {{ .Values.crossNamespacePreemption | default "PriorityClass" }}
             - name: ENSEMBLES_ALLOW_CUSTOM_CODE
               value: {{ .Values.allowCustomCode | default false | quote }}
+            - name: ENSEMBLES_CUSTOM_CODE_NAMESPACES
+              value: {{ join "," .Values.customCodeNamespaces | quote }}
+            - name: ENSEMBLES_ALLOW_PICKLE
+              value: {{ hasKey .Values "allowPickle" | ternary .Values.allowPickle true | quote }}
+            - name: ENSEMBLES_PLACEMENT_ENV
+              value: {{ join "," (.Values.placementPolicy).env | quote }}
+            - name: ENSEMBLES_PLACEMENT_MOUNT_PATHS
+              value: {{ join "," (.Values.placementPolicy).mountPaths | quote }}
+            - name: ENSEMBLES_PLACEMENT_SECRETS
+              value: {{ join "," (.Values.placementPolicy).secrets | quote }}
+            - name: ENSEMBLES_RUNTIME_CA_CERTIFICATES
+              value: {{ .Values.runtime.caCertificates | default "" | quote }}
+            - name: ENSEMBLES_RUNTIME_HTTP_PROXY
+              value: {{ (.Values.runtime.proxy).http | default "" | quote }}
+            - name: ENSEMBLES_RUNTIME_HTTPS_PROXY
+              value: {{ (.Values.runtime.proxy).https | default "" | quote }}
+            - name: ENSEMBLES_RUNTIME_NO_PROXY
+              value: {{ join "," (.Values.runtime.proxy).noProxy | quote }}
             - name: ENSEMBLES_RUNTIME_IMAGE_ONNX
               value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.onnx "suffix" "-onnx") }}
             - name: ENSEMBLES_RUNTIME_IMAGE_FULL

@@ -21,6 +21,7 @@ from ensemble_runtime.config import (
     Combination,
     DeviceKind,
     Member,
+    ModelSource,
     Name,
     OutputKind,
     Schema,
@@ -261,12 +262,31 @@ class EnsembleSpec(Schema):
         return list_frameworks(member for member in self.members if DeviceKind.GPU in member.device_kinds)
 
     @property
-    def custom_code_fields(self) -> tuple[str, ...]:
-        """The paths of the fields that make pods run the author's code, which a cluster's administrator must allow."""
+    def can_use_gpus(self) -> bool:
+        """Whether any member may run on a GPU."""
+        is_allowed = DeviceKind.GPU in self.devices.effective_kinds
+        return is_allowed and any(DeviceKind.GPU in member.device_kinds for member in self.members)
+
+    @property
+    def _models_by_field(self) -> dict[str, ModelSource]:
         sources = {"combination.model": self.combination.model}
         for i, member in enumerate(self.members):
             sources |= {f"members[{i}].model": member.model, f"members[{i}].prepare": member.prepare}
-        fields = [f"spec.{path}" for path, x in sources.items() if x is not None and format_info(x.format).runs_code]
+        return {f"spec.{path}": source for path, source in sources.items() if source is not None}
+
+    @property
+    def pickle_fields(self) -> tuple[str, ...]:
+        """The paths of the fields that let pods load a pickle, and the Python modules that it imports."""
+        fields = [path for path, source in self._models_by_field.items() if source.allow_pickle]
+        fields += [
+            f"spec.transforms[{i}]" for i, transform in enumerate(self.transforms or ()) if transform.allow_pickle
+        ]
+        return tuple(f"{path}.allowPickle" for path in fields)
+
+    @property
+    def custom_code_fields(self) -> tuple[str, ...]:
+        """The paths of the fields that make pods run the author's code, which a cluster's administrator must allow."""
+        fields = [path for path, source in self._models_by_field.items() if format_info(source.format).runs_code]
         for i, transform in enumerate(self.transforms or ()):
             if transform.parse_options().runs_code:
                 fields.append(f"spec.transforms[{i}]")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Self
+import re
+from pathlib import PurePosixPath
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, StringConstraints, model_validator
 
 from ensemble_operator.api.contradiction import distinct, refuse
-from ensemble_operator.api.schema import SET
+from ensemble_operator.api.pod_fields import EnvVar, Quantity, Volume, VolumeMount
+from ensemble_operator.api.schema import SET, keyed_list
 from ensemble_runtime.config import ObjectName, Schema
 from ensemble_runtime.config.base import Choice, optional
 
@@ -16,6 +19,9 @@ MAX_TOLERATIONS = 32
 MAX_PULL_SECRETS = 16
 MAX_LABELS = 32
 MAX_RESOURCES = 16
+MAX_TERMS = 16
+MAX_VARIABLES = 64
+MAX_VOLUMES = 16
 OWN_LABELS = tuple(f"app.kubernetes.io/{name}" for name in ("name", "instance", "component", "managed-by", "part-of"))
 """The labels that select pods, in addition to those under ensembles.dev."""
 _DEVICE_RESOURCES = ("nvidia.com/gpu", "nvidia.com/mig-", "deviceclass.resource.kubernetes.io/")
@@ -27,7 +33,6 @@ LabelKey = Annotated[
 LabelValue = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$", max_length=63)]
 
 AnnotationValue = Annotated[str, StringConstraints(max_length=4096)]
-Quantity = Annotated[str, StringConstraints(pattern=r"^[0-9]+(\.[0-9]+)?(m|k|Ki|Mi|Gi|Ti|M|G|T)?$", max_length=32)]
 Resources = dict[LabelKey, Quantity]
 Image = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][-A-Za-z0-9._:/@]*$", max_length=512)]
 
@@ -92,6 +97,78 @@ class Toleration(Schema):
         return self
 
 
+class LabelRequirement(Schema):
+    """A condition on a label of a node."""
+
+    key: LabelKey = Field(description="Label key.")
+    operator: Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"] = Field(description="Comparison.")
+    values: tuple[LabelValue, ...] | None = optional("Values to compare with.", max_length=64)
+
+    @model_validator(mode="after")
+    def _check_values(self) -> Self:
+        values = self.values or ()
+        if self.operator in ("In", "NotIn"):
+            is_valid, expected = bool(values), "at least one value"
+        elif self.operator in ("Gt", "Lt"):
+            is_valid, expected = re.fullmatch(r"[0-9]{1,18}", ",".join(values)) is not None, "one integer"
+        else:
+            is_valid, expected = not values, "no value"
+        if not is_valid:
+            refuse([(("values",), f"got {list(values)}, expected {expected} for operator {self.operator}")])
+        return self
+
+
+class FieldRequirement(Schema):
+    """A condition on the name of a node."""
+
+    key: Literal["metadata.name"] = Field(description="Field of the node.")
+    operator: Literal["In", "NotIn"] = Field(description="Comparison.")
+    values: tuple[ObjectName, ...] = Field(min_length=1, max_length=1, description="Name of the node.")
+
+
+class NodeSelectorTerm(Schema):
+    """Conditions that a node must all meet."""
+
+    match_expressions: tuple[LabelRequirement, ...] | None = optional("Conditions on labels.", max_length=MAX_TERMS)
+    match_fields: tuple[FieldRequirement, ...] | None = optional("Conditions on the name.", max_length=MAX_TERMS)
+
+    @model_validator(mode="after")
+    def _check_not_empty(self) -> Self:
+        if not self.match_expressions and not self.match_fields:
+            refuse([(("matchExpressions",), "missing; an empty term matches no node")])
+        return self
+
+
+class RequiredNodes(Schema):
+    """The nodes that pods may run on."""
+
+    node_selector_terms: tuple[NodeSelectorTerm, ...] = Field(
+        min_length=1, max_length=MAX_TERMS, description="A node must match one of these terms."
+    )
+
+
+class PreferredNodes(Schema):
+    """Nodes that are chosen before others."""
+
+    weight: int = Field(ge=1, le=100, description="Added to the score of the nodes that match.")
+    preference: NodeSelectorTerm = Field(description="The nodes.")
+
+
+class NodeAffinitySpec(Schema):
+    """Node affinity, as in Kubernetes."""
+
+    required_during_scheduling_ignored_during_execution: RequiredNodes | None = optional("Nodes that pods may run on.")
+    preferred_during_scheduling_ignored_during_execution: tuple[PreferredNodes, ...] | None = optional(
+        "Nodes that new replicas prefer, if their devices are about as fast.", max_length=MAX_TERMS
+    )
+
+
+class Affinity(Schema):
+    """The affinity of the pods. The planner spreads replicas itself, so there is no pod affinity."""
+
+    node_affinity: NodeAffinitySpec = Field(description="Required and preferred nodes.")
+
+
 class PodResources(Schema):
     """Container resources in addition to those that the plan requires, as in Kubernetes."""
 
@@ -117,8 +194,11 @@ class Placement(Schema):
     node_selector: dict[LabelKey, LabelValue] = Field(
         {}, max_length=MAX_SELECTORS, description="Labels that a node must have."
     )
+    affinity: Affinity | None = optional("Node affinity, as in Kubernetes.")
     tolerations: tuple[Toleration, ...] = Field(
-        (), max_length=MAX_TOLERATIONS, description="Tolerations added to the pods, besides nvidia.com/gpu."
+        (),
+        max_length=MAX_TOLERATIONS,
+        description="Tolerations of the pods. Those with GPUs also tolerate nvidia.com/gpu.",
     )
     spot: Spot = Field(
         Spot.ALLOWED,
@@ -157,6 +237,21 @@ class Placement(Schema):
         PodResources(),
         description="Requests and limits of every container. They override the planned values; GPUs are not allowed.",
     )
+    env: Annotated[tuple[EnvVar, ...], distinct("name")] | None = optional(
+        "Environment variables, as in Kubernetes. The Helm value `placementPolicy` limits them.",
+        max_length=MAX_VARIABLES,
+        json_schema_extra=keyed_list("name"),
+    )
+    volumes: Annotated[tuple[Volume, ...], distinct("name")] | None = optional(
+        "Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim or emptyDir.",
+        max_length=MAX_VOLUMES,
+        json_schema_extra=keyed_list("name"),
+    )
+    volume_mounts: tuple[VolumeMount, ...] | None = optional(
+        "Mounts of the volumes, as in Kubernetes. The Helm value `placementPolicy` limits their paths.",
+        max_length=MAX_VOLUMES,
+        json_schema_extra=keyed_list("mountPath"),
+    )
     device_pinning: DevicePinning = Field(
         DevicePinning.PREFER,
         description=(
@@ -164,6 +259,44 @@ class Placement(Schema):
             "nodes, let the kubelet choose among GPUs of the same type."
         ),
     )
+
+    @property
+    def required_terms(self) -> tuple[NodeSelectorTerm, ...]:
+        """The terms of the required node affinity."""
+        if self.affinity is None:
+            return ()
+        required = self.affinity.node_affinity.required_during_scheduling_ignored_during_execution
+        return () if required is None else required.node_selector_terms
+
+    @property
+    def preferred_terms(self) -> tuple[PreferredNodes, ...]:
+        """The terms of the preferred node affinity."""
+        if self.affinity is None:
+            return ()
+        return self.affinity.node_affinity.preferred_during_scheduling_ignored_during_execution or ()
+
+    @property
+    def claims(self) -> list[str]:
+        """The PersistentVolumeClaims among the volumes."""
+        sources = (volume.persistent_volume_claim for volume in self.volumes or ())
+        return [source.claim_name for source in sources if source is not None]
+
+    @model_validator(mode="after")
+    def _check_mounts(self) -> Self:
+        volumes = [volume.name for volume in self.volumes or ()]
+        mounts = self.volume_mounts or ()
+        paths = [PurePosixPath(mount.mount_path) for mount in mounts]
+        for i, mount in enumerate(mounts):
+            if mount.name not in volumes:
+                refuse([(("volumeMounts", i, "name"), f"got '{mount.name}', expected an entry of `volumes`")])
+            # A symbolic link in the outer volume could redirect the inner mount to any path of the container.
+            if sum(map(paths[i].is_relative_to, paths)) > 1:
+                message = f"got '{mount.mount_path}', which is inside another mount; use separate paths"
+                refuse([(("volumeMounts", i, "mountPath"), message)])
+        for i, name in enumerate(volumes):
+            if all(mount.name != name for mount in mounts):
+                refuse([(("volumes", i, "name"), f"'{name}' is not mounted; add it to `volumeMounts`, or remove it")])
+        return self
 
     @model_validator(mode="after")
     def _check_reserved_keys(self) -> Self:

@@ -10,7 +10,7 @@ _LOG = "check the previous container's log: kubectl logs POD --previous"
 
 REMEDIES: Mapping[str, str] = {
     "Invalid": "correct this field and apply the manifest again",
-    "CustomCodeNotAllowed": "ask the administrator to set the Helm value allowCustomCode, or remove the custom code",
+    "CustomCodeNotAllowed": "remove the code, or ask for the Helm value customCodeNamespaces or allowCustomCode",
     "RuntimeTooOld": "rebuild the image from the operator's runtime, and name its new tag in spec.placement.image",
     "ProfilingFailed": "fix the cause; profiling is retried with backoff, or immediately when the spec changes",
     "NoDeviceToMeasureOn": "free a device for a few minutes, or create a ModelProfile",

@@ -15,6 +15,7 @@ from ensemble_operator.api.autoscaling import Autoscaling
 from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec, MemberSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.api.placement import Toleration
+from ensemble_operator.api.pod_fields import Volume
 from ensemble_operator.api.profile import ModelProfileSpec
 from ensemble_operator.api.rollout import Rollout
 from ensemble_operator.api.schema import Validation
@@ -273,6 +274,13 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "!(string(self.maxSurge) in ['0', '0%'] && string(self.maxUnavailable) in ['0', '0%'])",
             "got 0, expected more than 0 because maxSurge is 0",
             ".maxUnavailable",
+        ),
+    ),
+    Volume: (
+        Validation(
+            "[has(self.configMap), has(self.secret), has(self.persistentVolumeClaim), has(self.emptyDir)]"
+            ".exists_one(given, given)",
+            "expected exactly one of configMap, secret, persistentVolumeClaim, emptyDir",
         ),
     ),
     Toleration: (

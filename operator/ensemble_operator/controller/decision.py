@@ -162,6 +162,8 @@ class MissingProfile:
     """Name of the profiling pod."""
     known: tuple[Point, ...] = ()
     """Points that were measured earlier, if only the fusion costs are missing."""
+    needs_gpu_node: bool = False
+    """For transforms, whether only tainted GPU nodes can run the profiling pod."""
 
     @property
     def is_transform(self) -> bool:
@@ -257,6 +259,7 @@ class BlockReason(StrEnum):
 
     INVALID = "Invalid"
     CUSTOM_CODE = "CustomCodeNotAllowed"
+    PLACEMENT = "PlacementNotAllowed"
     OLD_RUNTIME = "RuntimeTooOld"
     WAITING = "Waiting"
     """It waits for profiles, a model digest, its replica sizes or a valid static inventory."""

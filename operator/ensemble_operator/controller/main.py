@@ -28,6 +28,7 @@ from ensemble_operator.controller.metrics import Heartbeat, Metrics, serve_healt
 from ensemble_operator.controller.planning_process import PlanningProcess
 from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.observer import PodObserver, UpdateObserver
 from ensemble_runtime.errors import EnsembleError
@@ -70,7 +71,7 @@ async def run(settings: Settings) -> None:
         settings.platforms,
         settings.model_cache_claim,
         trust_spec_priority=settings.cross_namespace_preemption == "SpecPriority",
-        allow_custom_code=settings.allow_custom_code,
+        policy=TenantPolicy.from_settings(settings),
         gpu_images=tuple(settings.gpu_images),
     )
     worker = PlanningProcess(scheduler)

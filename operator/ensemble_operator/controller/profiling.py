@@ -265,7 +265,9 @@ def _build_objects(request: ProfilingRequest, missing: MissingProfile, settings:
     if request.runtime is not None:
         settings = apply_runtime(settings, request.runtime)
     if missing.is_transform:
-        return build_transform_profiling_objects(request.ensemble, request.record.uid, settings)
+        return build_transform_profiling_objects(
+            request.ensemble, request.record.uid, settings, needs_gpu_node=missing.needs_gpu_node
+        )
     assert missing.device is not None
     member = next(member for member in request.ensemble.spec.members if member.name == missing.member)
     return build_profiling_objects(

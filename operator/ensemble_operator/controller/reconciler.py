@@ -52,7 +52,7 @@ from ensemble_operator.inventory.slices import DRIVERS
 from ensemble_operator.inventory.static import NODES_KEY
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.settings import USER, PodSettings
+from ensemble_operator.manifests.settings import USER, NetworkSettings, PodSettings
 
 _OWNED_RESOURCES = (CONFIG_MAPS, resources.SERVICES, resources.BUDGETS, resources.POLICIES, TEMPLATES)
 """The child resources other than pods, which are checked for drift."""
@@ -150,6 +150,12 @@ class Reconciler:
             gpu_images=settings.gpu_images,
             find_gpu_platform=cache.find_gpu_platform,
             platforms=settings.platforms,
+            network=NetworkSettings(
+                ca_certificates=settings.runtime_ca_certificates,
+                http_proxy=settings.runtime_http_proxy,
+                https_proxy=settings.runtime_https_proxy,
+                no_proxy=settings.runtime_no_proxy,
+            ),
             pull_policy=settings.image_pull_policy,
             model_cache_claim=settings.model_cache_claim or None,
             model_cache_mib=settings.model_cache_mib,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import platform
+import ssl
 import textwrap
 from collections.abc import Mapping
 from typing import Annotated, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, Json, StringConstraints, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, Json, StringConstraints, ValidationError
 
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_runtime.config.gpu_support import BUILDS, CudaBuild
@@ -19,6 +20,21 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 Image = Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=1024)]
 Port = Annotated[int, Field(ge=0, le=65_535)]
+ProxyUrl = Annotated[
+    str, StringConstraints(pattern=r"^(https?://([^\s/?#@\[\]]+@)?([-\w.]+|\[[0-9a-f:]+\])(:\d{1,5})?/?)?$")
+]
+"""Clients quote a URL that they cannot parse in their errors, with its password."""
+
+
+def _check_certificates(text: str) -> str:
+    if "PRIVATE KEY" in text:
+        raise ValueError("got a private key, which every pod would receive; pass only certificates")
+    try:
+        # Comments between the certificates may have other characters.
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text.encode("ascii", "replace").decode())
+    except ssl.SSLError:
+        raise ValueError("expected certificates in PEM") from None
+    return text
 
 
 class SettingsError(EnsembleError):
@@ -104,6 +120,17 @@ class Settings(BaseModel):
     allow_custom_code: bool = Field(
         False, description="Create pods for ensembles with members in format Python, or with an image of their own."
     )
+    custom_code_namespaces: str = Field("", description="Comma-separated namespaces in which custom code is allowed.")
+    allow_pickle: bool = Field(True, description="Allow pickles and their modules where custom code is not allowed.")
+    placement_env: str = Field("", description="Comma-separated further variables that spec.placement may set.")
+    placement_mount_paths: str = Field("", description="Comma-separated further directories for its mounts.")
+    placement_secrets: str = Field("", description="Comma-separated Secrets that its variables and volumes may use.")
+    runtime_ca_certificates: Annotated[str, AfterValidator(_check_certificates)] = Field(
+        "", max_length=65_536, description="Certificate authorities in PEM that pods trust besides the public ones."
+    )
+    runtime_http_proxy: ProxyUrl = Field("", repr=False, description="The pods' proxy for http:// addresses.")
+    runtime_https_proxy: ProxyUrl = Field("", repr=False, description="The pods' proxy for https:// addresses.")
+    runtime_no_proxy: str = Field("", description="Comma-separated hosts and domains that pods reach directly.")
     static_inventory: str = Field(
         "", description="Name of a ConfigMap that lists nodes and node pools (the static inventory)."
     )
@@ -173,6 +200,11 @@ def describe_settings() -> str:
         text = f"{field.description} {f'({default})' if default else ''}".rstrip()
         lines += [env_var_name(name), *textwrap.wrap(text, 76, initial_indent="    ", subsequent_indent="    ")]
     return "\n".join(lines)
+
+
+def split_list(text: str) -> tuple[str, ...]:
+    """Return the entries of a comma-separated setting."""
+    return tuple(text.replace(",", " ").split())
 
 
 def env_var_name(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Decides on which nodes an ensemble's pods may run, by selectors, taints and volume affinity."""
+"""Decides on which nodes an ensemble's pods may run, by selectors, affinity, taints and volumes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ensemble_operator.api.placement import Spot, Toleration, TolerationOperator
+from ensemble_operator.api.placement import NodeSelectorTerm, PreferredNodes, Spot, Toleration, TolerationOperator
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.gpu_platforms import explain_unsupported_gpu
 from ensemble_operator.inventory.node import Node, Occupant, Taint
@@ -16,6 +16,11 @@ from ensemble_runtime.config.gpu_support import CudaBuild
 Expression = tuple[str, str, tuple[str, ...]]
 """The key, operator and values of a node selector requirement."""
 _HOSTNAME = "kubernetes.io/hostname"
+_AUTOSCALER_LABELS = (
+    *("kubernetes.io/os", "kubernetes.io/arch", "node.kubernetes.io/instance-type"),
+    *("topology.kubernetes.io/region", "topology.kubernetes.io/zone"),
+)
+"""Labels that a new node gets even if its pool does not declare them. The autoscaler matches them with the pod."""
 _SINGLE_NODE_MODES = {"ReadWriteOnce", "ReadWriteOncePod"}
 
 
@@ -101,9 +106,9 @@ def _matches_expression(value: str | None, operator: str, values: tuple[str, ...
         case "DoesNotExist":
             return value is None
         case "Gt":
-            return value is not None and int(value) > int(values[0])
+            return value is not None and value.isdecimal() and int(value) > int(values[0])
         case "Lt":
-            return value is not None and int(value) < int(values[0])
+            return value is not None and value.isdecimal() and int(value) < int(values[0])
         case _:
             return False  # as in the scheduler: an unknown operator selects nothing
 
@@ -119,7 +124,7 @@ class NodeConstraints:
     kinds: frozenset[DeviceKind] = frozenset({DeviceKind.GPU, DeviceKind.CPU})
     cores_per_device: int = 1
     tolerations: tuple[Toleration, ...] = ()
-    """In addition to the toleration of nvidia.com/gpu, which our pods always have."""
+    """In addition to the toleration of nvidia.com/gpu, which pods with GPUs have."""
     node_selector: Mapping[str, str] = field(default_factory=dict)
     pinned: bool = False
     """Whether only GPUs that can be claimed by UUID qualify."""
@@ -138,14 +143,32 @@ class NodeConstraints:
     """The available images. GPUs that none of them supports are skipped, unless this is empty."""
     sharing: bool = False
     """Whether it may share a GPU with other ensembles of its namespace."""
+    required: tuple[NodeSelectorTerm, ...] = ()
+    """The terms of its node affinity, of which a node must match one."""
+    preferred: tuple[PreferredNodes, ...] = ()
+    can_use_gpus: bool = True
+    """Whether any member may run on a GPU. Otherwise the taint nvidia.com/gpu counts like any other."""
 
     @property
     def key(self) -> Hashable:
-        """A hashable value that is equal for equal constraints."""
+        """A hashable value that is equal for constraints that allow the same devices."""
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot, self.sharing
         quotas = tuple(sorted(self.gpu_quotas.items())), self.millis
-        return *asked, self.volumes, quotas, self.priority, self.frameworks, self.gpu_images
+        nodes = self.required, self.can_use_gpus
+        return *asked, self.volumes, quotas, self.priority, self.frameworks, self.gpu_images, nodes
+
+    def matches_affinity(self, node: Node) -> bool:
+        """Return whether a node meets the required node affinity."""
+        return not self.required or any(_matches_term(node, term) for term in self.required)
+
+    def score_preference(self, node: Node) -> int:
+        """Return the sum of the weights of the preferred terms that a node matches."""
+        return sum(term.weight for term in self.preferred if _matches_term(node, term.preference))
+
+    def requires_gpu(self, node: Node) -> bool:
+        """Return whether a node's taints admit only those of the ensemble's pods that have a GPU."""
+        return any(taint.key == GPU and _is_blocking(taint, self.tolerations) for taint in node.taints)
 
     def explain_unsupported_gpus(self, node: Node) -> dict[str, str]:
         """Return the reason for each GPU type of a node on which no image can run the ensemble's members."""
@@ -161,6 +184,14 @@ class NodeConstraints:
         return self.priority is not None and occupant.priority < self.priority
 
 
+def _matches_term(node: Node, term: NodeSelectorTerm) -> bool:
+    by_label = [(rule.key, rule.operator, rule.values or ()) for rule in term.match_expressions or ()]
+    by_field = [(rule.key, rule.operator, rule.values) for rule in term.match_fields or ()]
+    if node.pool is not None:
+        by_label = [rule for rule in by_label if rule[0] in node.labels or rule[0] not in _AUTOSCALER_LABELS]
+    return _matches_all(by_label, node.labels) and _matches_all(by_field, {"metadata.name": node.name})
+
+
 def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
     """Return why the ensemble cannot start a pod on a node, or None if it can."""
     if node.excluded is not None:
@@ -168,15 +199,17 @@ def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
     for label, value in terms.node_selector.items():
         if node.labels.get(label) != value:
             return f"NotSelected: {label} is not {value}"
+    if not terms.matches_affinity(node):
+        return "NotSelected: spec.placement.affinity does not match"
     if terms.spot is not Spot.ALLOWED and node.spot is not (terms.spot is Spot.ONLY):
         return f"Spot: spec.placement.spot is {terms.spot}, and it is {'a' if node.spot else 'not a'} spot node"
     for reach in terms.volumes:
         if not reach.includes(node.name, node.labels, to_come=node.pool is not None):
             return f"VolumeElsewhere: volume {reach.volume} is not accessible from it"
-    taint = next(
-        (t for t in node.taints if t.effect in _BLOCKING_EFFECTS and not _is_tolerated(t, terms.tolerations)), None
-    )
-    return f"Tainted: {taint}" if taint is not None else None
+    for taint in node.taints:
+        if not (taint.key == GPU and terms.can_use_gpus) and _is_blocking(taint, terms.tolerations):
+            return f"Tainted: {taint}"
+    return None
 
 
 def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False, running: bool = False) -> bool:
@@ -188,12 +221,14 @@ def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False, runn
         running: Whether the pod exists. It then stays on a NotReady node, or under a taint that it tolerates for a
             limited time, until Kubernetes evicts it.
     """
-    evicting = (t for t in node.taints if t.effect == "NoExecute" and not (running and t.key in _READINESS_TAINTS))
-    return (
-        not (node.ready or running)
-        or (not chosen and any(node.labels.get(label) != value for label, value in terms.node_selector.items()))
-        or any(not _is_tolerated(taint, terms.tolerations, temporarily=running) for taint in evicting)
-    )
+    if not (node.ready or running):
+        return True
+    if not chosen and not (terms.node_selector.items() <= node.labels.items() and terms.matches_affinity(node)):
+        return True
+    # All pods of earlier releases tolerate the GPU taint. Kubernetes evicts the others.
+    ignored = (GPU, *_READINESS_TAINTS) if running else (GPU,)
+    evicting = (taint for taint in node.taints if taint.effect == "NoExecute" and taint.key not in ignored)
+    return any(not _is_tolerated(taint, terms.tolerations, temporarily=running) for taint in evicting)
 
 
 _REMOVAL_TAINTS = frozenset(
@@ -211,10 +246,14 @@ def is_draining(node: Node) -> bool:
     return node.excluded == "Cordoned" or any(taint.key in _REMOVAL_TAINTS for taint in node.taints)
 
 
+def _is_blocking(taint: Taint, tolerations: Iterable[Toleration]) -> bool:
+    return taint.effect in _BLOCKING_EFFECTS and not _is_tolerated(taint, tolerations)
+
+
 def _is_tolerated(taint: Taint, tolerations: Iterable[Toleration], *, temporarily: bool = False) -> bool:
     """Return whether a taint is tolerated. A toleration with a time limit counts only with `temporarily`."""
     first = next((toleration for toleration in tolerations if _matches_taint(toleration, taint)), None)
-    return taint.key == GPU or (first is not None and (temporarily or first.toleration_seconds is None))
+    return first is not None and (temporarily or first.toleration_seconds is None)
 
 
 def _matches_taint(toleration: Toleration, taint: Taint) -> bool:

@@ -24,7 +24,7 @@ def build_container(
     """Build a container that runs `ensemble-runtime` and has the keys of `secret` as variables."""
     # The user ID has no passwd entry, and libraries look up the user's name and home.
     has_tmp = any(mount["mountPath"] == _TMP for mount in mounts)
-    environment = {"HOME": _TMP if has_tmp else "/", "USER": "ensembles"}
+    environment = {"HOME": _TMP if has_tmp else "/", "USER": "ensembles", **settings.network.to_environment()}
     if not has_gpus:
         # If the NVIDIA container runtime is the default, it would otherwise expose all GPUs of the node.
         environment["NVIDIA_VISIBLE_DEVICES"] = "void"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import deepcopy
 from itertools import product
 
 from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.static import SPOT_LABELS
-from ensemble_operator.manifests.objects import Object
+from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import DeviceKind
 
 _GPU_SHARING_LABELS = (f"{GPU}.sharing-strategy", "cloud.google.com/gke-gpu-sharing-strategy")
@@ -31,7 +32,7 @@ def build_node_selection(
     """
     pool = dict(devices[0].awaits)
     if pool:
-        requirements = []
+        requirements = [_select_platforms(platforms)]
     elif node is not None:
         requirements = [_pin_to_node(node, devices), _avoid_spot_nodes(placement)]
     else:
@@ -41,13 +42,18 @@ def build_node_selection(
             _select_spot_nodes(placement),
             _select_platforms(platforms),
         ]
+    requirements.append([dump_without_defaults(term) for term in placement.required_terms])
 
+    affinity: Object = {}
+    if terms := _intersect_terms(requirements):
+        affinity["requiredDuringSchedulingIgnoredDuringExecution"] = {"nodeSelectorTerms": terms}
+    if preferred := [dump_without_defaults(term) for term in placement.preferred_terms]:
+        affinity["preferredDuringSchedulingIgnoredDuringExecution"] = preferred
     fields: Object = {}
     if selector := pool | placement.node_selector:
         fields["nodeSelector"] = selector
-    if terms := _intersect_terms(requirements):
-        required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
-        fields["affinity"] = {"nodeAffinity": required}
+    if affinity:
+        fields["affinity"] = {"nodeAffinity": affinity}
     return fields
 
 
@@ -65,7 +71,7 @@ def _intersect_terms(requirements: Sequence[Terms]) -> Terms:
         for term in combination:
             for field, expressions in term.items():
                 if expressions:
-                    merged.setdefault(field, []).extend(expressions)
+                    merged.setdefault(field, []).extend(deepcopy(expressions))  # YAML would show aliases
         if merged:
             intersection.append(merged)
     return intersection

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.placement import Placement
+from ensemble_operator.api.pod_fields import USER_VOLUME_PREFIX, Volume
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.usage import CONTAINER, MANAGED_BY, MANAGER, SHARED_GPU
 from ensemble_operator.manifests import labels
@@ -23,6 +24,7 @@ from ensemble_operator.manifests.node_selection import build_node_selection, bui
 from ensemble_operator.manifests.objects import (
     Object,
     add_volume,
+    dump_without_defaults,
     hash_json,
     make_shards_name,
     make_token_name,
@@ -46,7 +48,7 @@ PRE_STOP_SECONDS = 5
 _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 """The signal makes each response close its connection, so that clients do not reuse one that is about to close."""
 _SLACK_SECONDS = 5
-DISPOSABLE_VOLUMES = {"cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes": "tmp,shm,cache"}
+_DISPOSABLE_VOLUMES = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 """The annotation that tells Cluster Autoscaler that the pod's emptyDir volumes hold nothing worth keeping."""
 
 
@@ -74,7 +76,7 @@ class Workload:
     """The ResourceClaimTemplate for GPUs that are claimed by UUID."""
     is_evictable: bool = False
     """Whether Cluster Autoscaler may evict the pod despite its emptyDir volumes."""
-    tolerates_gpu_nodes: bool = True
+    tolerates_gpu_nodes: bool = False
     """Whether the pod may run on tainted GPU nodes even without a GPU."""
 
     @property
@@ -124,8 +126,43 @@ def build_pod(workload: Workload, placement: Placement, settings: PodSettings) -
     if workload.fetches:
         spec["initContainers"] = _build_fetch_containers(workload, placement, settings)
     spec |= _collect_placement_fields(placement, settings)
-    annotations = (DISPOSABLE_VOLUMES if workload.is_evictable else {}) | placement.annotations
-    return PodTemplate(spec, dict(placement.labels), annotations)
+    _add_user_settings(spec, placement)
+    annotations = _annotate_disposable_volumes(placement) if workload.is_evictable else {}
+    return PodTemplate(spec, dict(placement.labels), annotations | placement.annotations)
+
+
+def _add_user_settings(spec: Object, placement: Placement) -> None:
+    """Add the placement's variables and volumes, except to containers with a Secret, which they could redirect."""
+    mounts = []
+    for volume in placement.volumes or ():
+        reference = _add_user_volume(spec["volumes"], volume)
+        stated = (mount for mount in placement.volume_mounts or () if mount.name == volume.name)
+        mounts += [dump_without_defaults(mount) | reference for mount in stated]
+    for container in (*spec["containers"], *spec.get("initContainers", ())):
+        if "envFrom" in container:
+            continue
+        # `$(NAME)` expands only earlier variables, so a value cannot quote the proxy's password.
+        container["env"] = [*map(dump_without_defaults, placement.env or ()), *container["env"]]
+        container["volumeMounts"] += map(dict, mounts)
+
+
+def _add_user_volume(volumes: list[Object], volume: Volume) -> Object:
+    """Add a volume of the placement to those of a pod, and return the fields that its mounts need."""
+    name = USER_VOLUME_PREFIX + volume.name
+    if volume.persistent_volume_claim is None:
+        volumes.append(dump_without_defaults(volume) | {"name": name})
+        return {"name": name}
+    claim = volume.persistent_volume_claim.claim_name
+    for existing in volumes:  # the kubelet cannot mount a claim that a pod lists twice
+        if existing.get("persistentVolumeClaim", {}).get("claimName") == claim:
+            return {"name": existing["name"], "readOnly": True}
+    volumes.append({"name": name, "persistentVolumeClaim": {"claimName": claim, "readOnly": True}})
+    return {"name": name, "readOnly": True}
+
+
+def _annotate_disposable_volumes(placement: Placement) -> dict[str, str]:
+    scratch = [USER_VOLUME_PREFIX + volume.name for volume in placement.volumes or () if volume.empty_dir is not None]
+    return {_DISPOSABLE_VOLUMES: ",".join(["tmp", "shm", "cache", *scratch])}
 
 
 def _build_main_container(workload: Workload, placement: Placement, settings: PodSettings) -> Object:

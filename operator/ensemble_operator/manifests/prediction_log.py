@@ -69,7 +69,9 @@ def add_log_destination(spec: Object, serving: Serving, settings: PodSettings) -
     mount: Object = {"name": _VOLUME, "mountPath": _FOLDER}
     if log is not None and claims:
         if any(volume.get("persistentVolumeClaim", {}).get("claimName") == claims[0] for volume in spec["volumes"]):
-            raise ManifestError(f"{_FIELD}: claim '{claims[0]}' holds models; use another claim for the log")
+            raise ManifestError(
+                f"{_FIELD}: claim '{claims[0]}' holds models or is in placement.volumes; use another claim for the log"
+            )
         if path := "/".join(log.uri.split("/")[3:]).strip("/"):
             mount["subPath"] = path  # hides the rest of the volume
         add_volume(spec, {"persistentVolumeClaim": {"claimName": claims[0]}}, mount)

@@ -134,6 +134,8 @@ def build_profiling_objects(
         fetches=fetches,
         pins=PINS_FILE,
         claim_template=name if is_claimed else None,
+        # A pod with GPUs can also have CPU devices, which must be profiled even if there are only GPU nodes.
+        tolerates_gpu_nodes=ensemble.spec.can_use_gpus,
     )
     template = build_pod(workload, ensemble.spec.placement, settings)
     template.spec.update(restartPolicy="Never", activeDeadlineSeconds=DEADLINE_SECONDS)
@@ -193,7 +195,7 @@ _MODEL_FIELDS = {
     "calibration",
 }
 """The member fields that affect how its model is served and profiled."""
-_NODE_SELECTION_FIELDS = {"node_selector", "tolerations", "device_pinning"}
+_NODE_SELECTION_FIELDS = {"node_selector", "affinity", "tolerations", "device_pinning"}
 """The placement fields that only choose among devices of one type."""
 
 

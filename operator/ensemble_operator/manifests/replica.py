@@ -72,6 +72,7 @@ def build_replica_objects(
     settings: PodSettings,
     pod_revision: PodRevision | None = None,
     version: VersionId | None = None,
+    collisions: int = 0,
 ) -> list[Object]:
     """Build the ConfigMap, the pod and, if GPUs are claimed by UUID, the claim template for each node of a replica.
 
@@ -83,7 +84,7 @@ def build_replica_objects(
     common_labels = labels.build_common_labels(owner.name)
 
     def name_pod(part: PodPlan) -> str:
-        return make_pod_name(owner.name, hash_replica(plan, pod_revision), copy, part.index)
+        return make_pod_name(owner.name, hash_replica(plan, pod_revision, collisions), copy, part.index)
 
     objects = []
     for part, config in build_pod_configs(ensemble, plan, digests, name_pod):

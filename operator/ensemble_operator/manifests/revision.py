@@ -54,6 +54,9 @@ _PLACEMENT_FIELDS = {
     "annotations",
     "scheduler_name",
     "resources",
+    "env",
+    "volumes",
+    "volume_mounts",
 }
 
 
@@ -83,9 +86,12 @@ def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> PodRevi
     return PodRevision(hash_version(spec, digests))
 
 
-def hash_replica(plan: Plan, pod_revision: PodRevision) -> str:
-    """Hash a replica's plan and pod revision into the 8 hexadecimal digits in its pods' names."""
-    return hash_json([plan.digest, pod_revision], 8)
+def hash_replica(plan: Plan, pod_revision: PodRevision, collisions: int = 0) -> str:
+    """Hash a replica's plan and pod revision into the 8 hexadecimal digits in its pods' names.
+
+    Like a Deployment's `collisionCount`, `collisions` gives other names if the usual ones are taken.
+    """
+    return hash_json([plan.digest, pod_revision, *([collisions] if collisions else [])], 8)
 
 
 SPEC_REVISION_LABEL = f"{labels.GROUP}/edition"

@@ -95,7 +95,6 @@ def build_scoring_job(
         fetches=fetches,
         claim_template=template["metadata"]["name"] if template else None,
         is_evictable=True,
-        tolerates_gpu_nodes=False,
     )
     pod_template = build_pod(workload, placement.model_copy(update=own), settings)
     pod = pod_template.spec
@@ -186,7 +185,7 @@ def _check_locations(spec: EnsembleSpec, data: Sequence[str], out: str) -> None:
                 f"{option}: got '{uri}', which pods cannot reach; expected pvc://CLAIM/path or s3://..."
             )
     for source in volumes.list_sources(spec):
-        if source.uri.startswith("file://") and not spec.placement.image:
+        if source.uri.startswith("file://") and not (spec.placement.image or spec.placement.volumes):
             raise ManifestError(f"model {source.uri}: pods cannot read local files; use pvc://, oci:// or s3://")
         if source.secret_name and source.sha256 is None:
             raise ManifestError(f"`sha256`: missing for a model with `secretName: {source.secret_name}`; add it")
@@ -225,7 +224,7 @@ def _configure_container(pod: Object, arguments: Sequence[str], options: JobOpti
     home = volumes.CACHE.removesuffix("/ensembles")
     container["env"].append({"name": "XDG_CACHE_HOME", "value": home})
     container["volumeMounts"] = [
-        *(mount for mount in container["volumeMounts"] if mount["name"] != "cache"),
+        *(mount for mount in container["volumeMounts"] if mount["mountPath"] != volumes.CACHE),
         *({"name": "tmp", "mountPath": path} for path in (home, volumes.CACHE)),
         {"name": "cache", "mountPath": f"{volumes.CACHE}/models"},
     ]

@@ -13,9 +13,39 @@ from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import CudaBuild, GpuPlatform, select_build
+from ensemble_runtime.util.trust import CERTIFICATES_VARIABLE
 
 USER = 65532
 """The user ID that the images run as."""
+
+
+_DIRECT_HOSTS = (
+    *("localhost", "127.0.0.1", ".svc", ".cluster.local"),
+    # Workload identity gets its credentials from these, which only the pod's own node can reach.
+    *("169.254.169.254", "169.254.170.23", "metadata.google.internal"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkSettings:
+    """The private certificate authorities and the proxy through which pods reach model stores."""
+
+    ca_certificates: str = ""
+    http_proxy: str = field(default="", repr=False)
+    https_proxy: str = field(default="", repr=False)
+    no_proxy: str = ""
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the variables of every container."""
+        proxies = {"HTTP_PROXY": self.http_proxy, "HTTPS_PROXY": self.https_proxy}
+        environment = {name: url for name, url in proxies.items() if url}
+        if environment:
+            environment["NO_PROXY"] = ",".join(filter(None, (*_DIRECT_HOSTS, self.no_proxy)))
+        # Clients differ in the spelling that they read or prefer.
+        environment |= {name.lower(): value for name, value in environment.items()}
+        if self.ca_certificates:
+            environment[CERTIFICATES_VARIABLE] = self.ca_certificates
+        return environment
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +71,7 @@ class PodSettings:
     """Container resource rules of the pod's namespace."""
     user: int | None = USER
     """User and group ID of all containers and volumes; None lets the namespace assign them."""
+    network: NetworkSettings = field(default_factory=NetworkSettings)
     platforms: tuple[str, ...] = ()
     """The platforms of the images, such as linux/amd64. It is empty if they are unknown."""
     gpu_images: Mapping[CudaBuild, str] = field(default_factory=dict)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.placement import Spot
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.objects import (
@@ -23,7 +24,7 @@ from ensemble_operator.manifests.transforms import build_profile_request, get_tr
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.transforms.spec import list_transform_files
 
-_RESOURCES = Resources(500, PROCESSES_BYTES, 64 * MIB, gpus=(), exclusive=False, memory_limited=False)
+PROFILER_RESOURCES = Resources(500, PROCESSES_BYTES, 64 * MIB, gpus=(), exclusive=False, memory_limited=False)
 """The pod measures CPU time, so it needs no core of its own. Its memory need is what it finds out."""
 
 
@@ -33,7 +34,9 @@ def make_transform_pod_name(spec: EnsembleSpec) -> str:
     return make_profiling_name(get_transform_key(spec), terms)
 
 
-def build_transform_profiling_objects(ensemble: InferenceEnsemble, uid: str, settings: PodSettings) -> list[Object]:
+def build_transform_profiling_objects(
+    ensemble: InferenceEnsemble, uid: str, settings: PodSettings, *, needs_gpu_node: bool = False
+) -> list[Object]:
     """Build the ConfigMap with the request, and the pod. It holds no device, so kube-scheduler chooses its node."""
     spec = ensemble.spec
     owner = Owner.of(ensemble, uid)
@@ -48,15 +51,19 @@ def build_transform_profiling_objects(ensemble: InferenceEnsemble, uid: str, set
     workload = Workload(
         node=None,
         devices=any_cpu,
-        resources=_RESOURCES,
+        resources=PROFILER_RESOURCES,
         image=settings.image(ensemble, any_cpu),
         command=["profile-transforms", *options, f"{CONFIG_FOLDER}/{REQUEST_FILE}"],
         config_map=name,
         claims=model_volumes.list_claims(sources),
         fetches=fetches,
         pins=PINS_FILE,
+        tolerates_gpu_nodes=needs_gpu_node,
     )
-    template = build_pod(workload, spec.placement, settings)
+    placement = spec.placement
+    if placement.spot is Spot.ONLY:  # the nodes of a declared spot pool may have no label that kube-scheduler could use
+        placement = placement.model_copy(update={"spot": Spot.ALLOWED})
+    template = build_pod(workload, placement, settings)
     template.spec.update(restartPolicy="Never", activeDeadlineSeconds=DEADLINE_SECONDS)
 
     request = build_profile_request(spec, model_volumes.resolve_transforms_in_pod(spec.transforms))

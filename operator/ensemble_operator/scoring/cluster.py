@@ -29,7 +29,7 @@ from ensemble_operator.manifests.scoring_job import (
     build_scoring_job,
     count_job_gpus,
 )
-from ensemble_operator.manifests.settings import USER, PodSettings
+from ensemble_operator.manifests.settings import USER, NetworkSettings, PodSettings
 from ensemble_operator.messages import note, note_if_no_tty, progress, warn
 from ensemble_operator.scoring.parts import PROGRESS_PREFIX
 from ensemble_runtime.errors import DataError, EnsembleError
@@ -179,9 +179,17 @@ def _read_settings(cluster: Cluster, image: str | None) -> PodSettings:
                     model_cache_claim=env.get("MODEL_CACHE_CLAIM") or None,
                     model_cache_mib=int(env.get("MODEL_CACHE_MIB") or 0),
                     user=None if env.get("USER_IDS") == "Assigned" else USER,
+                    platforms=tuple(env.get("RUNTIME_PLATFORMS", "").replace(",", " ").split()),
+                    network=NetworkSettings(
+                        ca_certificates=env.get("RUNTIME_CA_CERTIFICATES", ""),
+                        http_proxy=env.get("RUNTIME_HTTP_PROXY", ""),
+                        https_proxy=env.get("RUNTIME_HTTPS_PROXY", ""),
+                        no_proxy=env.get("RUNTIME_NO_PROXY", ""),
+                    ),
                 )
     if image is None:
         raise ClusterConfigError("cannot read the runtime image from the operator's Deployment; pass --image")
+    note("cannot read the operator's Deployment, so the Job gets no certificate authority or proxy from the chart")
     return PodSettings(image, image)
 
 

@@ -9,6 +9,7 @@ from ensemble_operator.controller.decision import (
     Outcome,
 )
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_replica_objects
@@ -65,7 +66,7 @@ def test_custom_code_gets_no_pods_by_default(field):
         denied = decide(body, *known)
         assert denied.blocker.reason == "CustomCodeNotAllowed" and denied.blocker.message.startswith(field)
         assert not (denied.placement.plans or denied.profiling.missing or denied.profiling.background)
-    assert decide(body, allow_custom_code=True).profiling.missing[0].device is not None
+    assert decide(body, policy=TenantPolicy(("*",))).profiling.missing[0].device is not None
 
 
 def test_denied_ensemble_can_be_suspended():
@@ -81,7 +82,7 @@ def test_rollback_does_not_restore_denied_revision():
     ]
     for revision in history:
         revision["metadata"] |= make_object("", revision["metadata"]["name"])["metadata"]
-    assert IMAGE in decide(body, PROFILE, *history, allow_custom_code=True).rollout.effective_spec
+    assert IMAGE in decide(body, PROFILE, *history, policy=TenantPolicy(("*",))).rollout.effective_spec
     assert decide(body, PROFILE, *history).rollout.effective_spec is None
 
 
@@ -89,7 +90,7 @@ def test_own_image_is_used_by_all_containers_and_starts_rollout():
     body, settings = ensemble(placement={"image": IMAGE}), PodSettings("onnx", "full")
     parsed, plan = (
         InferenceEnsemble.model_validate(body),
-        decide(body, PROFILE, allow_custom_code=True).placement.plans[0],
+        decide(body, PROFILE, policy=TenantPolicy(("*",))).placement.plans[0],
     )
     objects = [
         *build_replica_objects(parsed, "uid-e", 0, plan, DIGESTS, settings),

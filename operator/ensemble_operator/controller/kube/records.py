@@ -245,6 +245,11 @@ class ManagedPod:
         return self.is_head and labels.IN_SERVICE.items() <= self.labels.items()
 
     @property
+    def has_ended(self) -> bool:
+        """Whether all its containers have stopped for good, so that the node has freed its devices."""
+        return self.phase in ("Succeeded", "Failed")
+
+    @property
     def is_available(self) -> bool:
         """Whether it is ready and not terminating."""
         return self.ready and not self.deleting

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
@@ -59,7 +59,7 @@ from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_c
 from ensemble_operator.manifests.pod import add_shared_decisions
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
-from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION, hash_replica, hash_spec_revision
+from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION, PodRevision, hash_replica, hash_spec_revision
 from ensemble_operator.manifests.services import (
     build_disruption_budget,
     build_service,
@@ -73,6 +73,7 @@ from ensemble_runtime.errors import EnsembleError
 
 ChildKey = tuple[Resource, str]
 """Resource and name."""
+_MAX_COLLISIONS = 16
 SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 
 
@@ -197,7 +198,7 @@ def _compute_object_changes(
         due = _earliest(*terminating.values())
         return replace(_keep_serving(owner, ensemble, existing, running), stuck=stuck, due=due)
     plans = decision.placement.plans if decision.wants_pods else {}
-    wanted = desired_pod_sets(ensemble, decision)
+    wanted = desired_pod_sets(ensemble, decision, existing.pods, stuck)
     running = _add_gpu_conflicts(running, plans, existing)
     spec_revision = (
         hash_spec_revision(ensemble.spec, decision.rollout.digests)
@@ -287,6 +288,7 @@ def _build_missing_objects(
             apply_runtime(settings, runtime),
             decision.rollout.pod_revision,
             decision.rollout.version,
+            pod_set.collisions,
         )
         dependencies: list[Object] = []
         for body in rendered:  # each pod follows its dependencies
@@ -455,19 +457,44 @@ def _copy_ports(serving: Serving, pod: ManagedPod) -> Serving:
     return serving.model_copy(update={**ports, "tls": Tls.model_construct() if pod.tls else None})
 
 
-def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
-    """Return the desired pods of each replica."""
-    if not decision.wants_pods or decision.rollout.pod_revision is None:
+def desired_pod_sets(
+    ensemble: InferenceEnsemble, decision: Decision, pods: Mapping[str, ManagedPod], stuck: Iterable[str]
+) -> tuple[DesiredPodSet, ...]:
+    """Return the desired pods of each replica. `stuck` names the `pods` that are terminating after their deadline."""
+    revision = decision.rollout.pod_revision
+    if not decision.wants_pods or revision is None:
         return ()
-    found = []
-    for replica, plan in sorted(decision.placement.plans.items()):
-        hash_ = hash_replica(plan, decision.rollout.pod_revision)
-        names = tuple(
-            make_pod_name(ensemble.metadata.name, hash_, replica, part.index) for part in split_plan_by_pod(plan)
-        )
-        slots = frozenset((d.node, d.name) for d in plan.devices)
-        found.append(DesiredPodSet(replica, decision.rollout.pod_revision, plan.digest, names, slots))
-    return tuple(found)
+    leftovers = {name for name in stuck if pods[name].has_ended}
+    return tuple(
+        _choose_pod_set(_list_pod_sets(ensemble.metadata.name, replica, plan, revision), pods, leftovers)
+        for replica, plan in sorted(decision.placement.plans.items())
+    )
+
+
+def _list_pod_sets(ensemble: str, replica: int, plan: Plan, revision: PodRevision) -> Iterator[DesiredPodSet]:
+    """Yield a replica's pods under each of the names that they can have, the usual ones first."""
+    slots = frozenset((device.node, device.name) for device in plan.devices)
+    parts = split_plan_by_pod(plan)
+    for collisions in range(_MAX_COLLISIONS):
+        hash_ = hash_replica(plan, revision, collisions)
+        names = tuple(make_pod_name(ensemble, hash_, replica, part.index) for part in parts)
+        yield DesiredPodSet(replica, revision, plan.digest, names, slots, collisions)
+
+
+def _choose_pod_set(
+    pod_sets: Iterable[DesiredPodSet], pods: Mapping[str, ManagedPod], leftovers: set[str]
+) -> DesiredPodSet:
+    """Return the set that has pods, or else the first whose names no ended pod with a finalizer keeps."""
+    unused = []
+    taken = []
+    for pod_set in pod_sets:
+        if not leftovers.isdisjoint(pod_set.pods):
+            taken.append(pod_set)
+        elif any(name in pods and not pods[name].deleting for name in pod_set.pods):
+            return pod_set
+        else:
+            unused.append(pod_set)
+    return (unused or taken)[0]
 
 
 def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: bool) -> RunningPod:
@@ -483,7 +510,7 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
         head=pod.is_head,
         ready=pod.ready,
         deleting=pod.deleting,
-        ended=pod.phase in ("Failed", "Succeeded") or pod.model_evicted,
+        ended=pod.has_ended or pod.model_evicted,
         lost=pod.unhealthy or any(node in decision.placement.unavailable_nodes for node, _ in devices),
         unhealthy=pod.unhealthy,
         placed=bool(pod.node),

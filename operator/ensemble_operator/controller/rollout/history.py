@@ -26,6 +26,8 @@ from ensemble_operator.manifests.revision import (
 
 _HISTORY_LIMIT = 3
 """Number of successful spec revisions to keep besides the current one."""
+_FINALIZER_SECONDS = 5.0
+"""The time for a controller such as Kueue to remove its finalizer from a pod that has ended."""
 _TERMINATION_SLACK_SECONDS = 60.0
 """Time after its grace period at which a terminating pod counts as stuck, unless the progress deadline comes first."""
 
@@ -104,11 +106,14 @@ def check_progress(
 
 def seconds_until_stuck(pods: Mapping[str, ManagedPod], timeout: float, now: datetime) -> dict[str, float]:
     """Return, by name, the seconds that each terminating pod has left to disappear. Stuck pods have none left."""
-    return {
-        name: min(pod.deletion[0] + timeout, pod.deletion[1] + _TERMINATION_SLACK_SECONDS) - now.timestamp()
-        for name, pod in pods.items()
-        if pod.deletion is not None
-    }
+    seconds = {}
+    for name, pod in pods.items():
+        if pod.deletion is None:
+            continue
+        deleted, grace_end = pod.deletion
+        slack = _FINALIZER_SECONDS if pod.has_ended else _TERMINATION_SLACK_SECONDS
+        seconds[name] = min(deleted + timeout, grace_end + slack) - now.timestamp()
+    return seconds
 
 
 def _unready_pods(

@@ -30,6 +30,8 @@ class DesiredPodSet:
     pods: tuple[str, ...]
     """Pod names."""
     devices: frozenset[Slot]
+    collisions: int = 0
+    """See `hash_replica`."""
 
 
 @dataclass(frozen=True, slots=True)

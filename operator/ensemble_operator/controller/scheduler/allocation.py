@@ -27,6 +27,7 @@ from ensemble_operator.controller.scheduler.placement import (
     find_fuller_node,
     find_memory_shortfall,
     fit_host_memory,
+    has_cpu_pod_on_gpu_node,
     place_replica,
     plan_as_running,
     plan_on_devices,
@@ -425,7 +426,7 @@ class _Allocator:
 
     def _can_run(self, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
         """Return whether the placement needs no new pod on an unschedulable node."""
-        closed = any(
+        closed = has_cpu_pod_on_gpu_node(request, self._free, placed) or any(
             explain_unschedulable(self._free.nodes[node], request.constraints) is not None for node in placed.nodes
         )
         return not closed or (index not in request.holdings.starting and placed.running.items() <= held.running.items())

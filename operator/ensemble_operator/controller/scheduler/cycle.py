@@ -10,7 +10,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -82,6 +82,7 @@ from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Holdings, Rank, Replica, index_cells
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler, keep_scale
 from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.scheduler.transforms import assign_transform_cores, find_missing_transform_profile
 from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
@@ -194,9 +195,8 @@ class _SchedulingCycle:
         if spec.suspend:
             self._cache.ensembles[record.uid].release()
             return Draft(Decision(Outcome.SUSPEND))
-        if not self._is_allowed(spec):
-            message = f"{spec.custom_code_fields[0]}: this cluster does not allow custom code"
-            return Draft(Decision()).block(BlockReason.CUSTOM_CODE, message)
+        if violation := self._scheduler.policy.find_violation(record.namespace, spec):
+            return Draft(Decision()).block(violation.reason, violation.message)
         if self._cluster.static_error is not None and not spec.devices.simulated:
             # A typo in the static inventory must not cost an ensemble its devices.
             return Draft(Decision()).block(BlockReason.WAITING, self._cluster.static_error)
@@ -253,8 +253,8 @@ class _SchedulingCycle:
             scaling=replace(blocked.decision.scaling, replicas=replicas, options=None),
         )
 
-    def _is_allowed(self, spec: EnsembleSpec) -> bool:
-        return self._scheduler.allow_custom_code or not spec.custom_code_fields
+    def _is_allowed(self, namespace: str, spec: EnsembleSpec) -> bool:
+        return self._scheduler.policy.find_violation(namespace, spec) is None
 
     def _resolve_digests(self, namespace: str, spec: EnsembleSpec) -> dict[str, str]:
         """Return the model digests that are known: pinned in the spec, or recorded by a profile of the same URI."""
@@ -265,7 +265,7 @@ class _SchedulingCycle:
     def _build_selector(self, record: EnsembleRecord) -> VersionSelector:
         def parse(document: str) -> EnsembleSpec | None:
             spec = self._cache.parse_restored(record, document)
-            return None if isinstance(spec, InvalidSpec) or not self._is_allowed(spec) else spec
+            return None if isinstance(spec, InvalidSpec) or not self._is_allowed(record.namespace, spec) else spec
 
         pods = self._pods.by_owner[record.uid]
         history = self._cluster.spec_revisions.get(record.uid, ())
@@ -688,6 +688,7 @@ class _SchedulingCycle:
     def _build_constraints(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""
         claims = {*list_ensemble_claims(spec), *list_log_claims(spec.serving), self._scheduler.cache_claim} - {""}
+        claims.update(spec.placement.claims)
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
         ready = [p for p in self._pods.by_owner[self._cluster.state.ensembles[key].uid] if p.serving and p.ready]
@@ -737,8 +738,7 @@ class Scheduler:
     _: KW_ONLY
     trust_spec_priority: bool = False
     """Whether `spec.priority` counts across namespaces, instead of PriorityClasses."""
-    allow_custom_code: bool = False
-    """Whether ensembles with Python members or an image of their own get pods."""
+    policy: TenantPolicy = field(default_factory=TenantPolicy)
     gpu_images: tuple[CudaBuild, ...] = ()
     """See `NodeConstraints.gpu_images`."""
 

@@ -127,6 +127,9 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
         cores_per_device=spec.devices.cpu_cores_per_device,
         tolerations=spec.placement.tolerations,
         node_selector=spec.placement.node_selector,
+        required=spec.placement.required_terms,
+        preferred=spec.placement.preferred_terms,
+        can_use_gpus=spec.can_use_gpus,
         spot=spec.placement.spot,
         pinned=spec.placement.device_pinning is DevicePinning.STRICT,
         volumes=volumes,
@@ -183,7 +186,7 @@ def build_request(
         pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
         gpu_millis=0 if gpus_only else GPU_MILLIS,
         gpu_exclusive_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
-        overhead=_pod_overhead(demand, problem.transform),
+        overhead=compute_pod_overhead(demand, problem.transform),
         compute_memory=compute_memory,
     )
     moves = MovePolicy(
@@ -222,7 +225,7 @@ def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes:
     )
 
 
-def _pod_overhead(demand: Demand, transform: TransformStage | None) -> tuple[int, int]:
+def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> tuple[int, int]:
     """Return the millicores and bytes that a pod requests for sidecars, logging, transforms and further gateways."""
     (millis, size), serving = demand.injected, demand.spec.serving
     upload_millis, upload_bytes = compute_uploader_requests(serving)

@@ -259,7 +259,7 @@ class Ledger:
                 and explain_unschedulable(node, constraints) is None
             )
             kinds = self.count_free(name, constraints, millis, size, gpu_millis) if schedulable else None
-            if kinds:
+            if kinds and (any(kind.kind is DeviceKind.GPU for kind in kinds) or not constraints.requires_gpu(node)):
                 offers[name] = frozenset(kinds.items())
             else:
                 offers.pop(name, None)

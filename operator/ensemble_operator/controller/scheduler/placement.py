@@ -28,13 +28,18 @@ FitCheck = Callable[[Counter[DeviceClass]], bool]
 """Checks that a choice of devices also has the host cores that it needs."""
 
 _CPU_TYPE_PREFIX = "cpu-"
-_NodeRank = tuple[bool, int, int]
+_NodeRank = tuple[bool, tuple[int, int], int]
 
 ZONE = "topology.kubernetes.io/zone"
 _MAX_CANDIDATES = 4
 """Number of single-node choices to plan, the most promising first."""
 _NEAR_BEST = 0.8
 """Fraction of the best score that is acceptable if a choice spreads replicas or packs nodes better."""
+
+_ONLY_GPU_NODES = (
+    "its pod has no GPU, and fits only on nodes with the taint nvidia.com/gpu; add CPU nodes, or add the taint to "
+    "spec.placement.tolerations"
+)
 
 _Offers = Mapping[str, Offer]
 
@@ -220,7 +225,8 @@ def _place_on_offers(
     in_zone: Counter[str] = Counter()
     for node, count in siblings.items():
         in_zone[zones.get(node, "")] += count
-    ranking = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone)
+    scores = _score_preferences(request.constraints, ledger, offers)
+    ranking = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone, scores)
     found, errors = [], list[EnsembleError]()
     for node, choice in _single_node_choices(request, alike, ranking, speeds):
         try:
@@ -329,7 +335,7 @@ def _can_pair_with(member: PlanMember, kind: DeviceClass) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _NodeRanking:
-    """Ranks nodes for a replica: its current nodes first, then the zone and the node with the fewest siblings."""
+    """Ranks nodes for a replica: its current ones, preferred ones, then the zone and node with the fewest siblings."""
 
     current_nodes: frozenset[str]
     siblings: Mapping[str, int]
@@ -337,9 +343,18 @@ class _NodeRanking:
     """Zone by node."""
     in_zone: Mapping[str, int]
     """Number of sibling replicas by zone."""
+    scores: Mapping[str, int]
+    """The score of the preferred node affinity, by node."""
 
     def __call__(self, node: str) -> _NodeRank:
-        return node not in self.current_nodes, self.in_zone.get(self.zones.get(node, ""), 0), self.siblings.get(node, 0)
+        location = -self.scores.get(node, 0), self.in_zone.get(self.zones.get(node, ""), 0)
+        return node not in self.current_nodes, location, self.siblings.get(node, 0)
+
+
+def _score_preferences(constraints: NodeConstraints, ledger: Ledger, nodes: Iterable[str]) -> dict[str, int]:
+    if not constraints.preferred:
+        return {}
+    return {name: constraints.score_preference(ledger.nodes[name]) for name in nodes}
 
 
 def _single_node_choices(
@@ -586,7 +601,16 @@ def _place_on_free(
     offers = ledger.offers_for_new_pod(request)
 
     def attempt(single: _Offers, several: _Offers) -> ReplicaPlacement:
-        return _place_on_offers(request, ledger, single, several, siblings, running, solve)
+        placed = _place_on_offers(request, ledger, single, several, siblings, running, solve)
+        if not has_cpu_pod_on_gpu_node(request, ledger, placed):
+            return placed
+        # Only the plan shows whether a pod gets a GPU.
+        single = _drop_cpus_of_gpu_nodes(request, ledger, single)
+        several = _drop_cpus_of_gpu_nodes(request, ledger, several)
+        try:
+            return _place_on_offers(request, ledger, single, several, siblings, running, solve)
+        except OutOfMemoryError as error:
+            raise EnsembleError(_ONLY_GPU_NODES) from error
 
     existing = {node: offer for node, offer in offers.items() if ledger.nodes[node].pool is None}
     by_price = request.objective.goal is Goal.LOWEST_COST
@@ -600,6 +624,20 @@ def _place_on_free(
         if not scale_up:
             raise
         return attempt({node: offer for node, offer in offers.items() if node not in existing}, offers)
+
+
+def has_cpu_pod_on_gpu_node(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement) -> bool:
+    """Return whether a placement has a pod without a GPU on a node whose taint would reject it."""
+    with_gpus = {device.node for device in placed.devices if device.kind is DeviceKind.GPU}
+    return any(request.constraints.requires_gpu(ledger.nodes[node]) for node in placed.nodes - with_gpus)
+
+
+def _drop_cpus_of_gpu_nodes(request: DeviceRequest, ledger: Ledger, offers: _Offers) -> _Offers:
+    remaining = dict(offers)
+    for node, offer in offers.items():
+        if request.constraints.requires_gpu(ledger.nodes[node]):
+            remaining[node] = frozenset((kind, count) for kind, count in offer if kind.kind is DeviceKind.GPU)
+    return remaining
 
 
 def _place_cheapest(
@@ -651,7 +689,7 @@ def find_fuller_node(
     for target in targets:
         if target not in offers or target in siblings or ledger.nodes[target].labels.get(ZONE) in other_zones:
             continue
-        if needed <= Counter(dict(offers[target])):
+        if needed <= Counter(dict(offers[target])) and _is_as_suitable(request, ledger, placed, target):
             devices = ledger.pick(target, needed, request.constraints)
             cells = Replica(placed.devices, placed.running).moved_to(devices)
             try:
@@ -661,3 +699,13 @@ def find_fuller_node(
             if find_memory_shortfall(request, ledger, moved) is None:
                 return moved
     return None
+
+
+def _is_as_suitable(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement, target: str) -> bool:
+    """Return whether a node admits a replica's pod, and is no less preferred than its current one."""
+    constraints = request.constraints
+    node = ledger.nodes[target]
+    if constraints.requires_gpu(node) and not _uses_gpus(placed):
+        return False
+    (source,) = placed.nodes
+    return constraints.score_preference(node) >= constraints.score_preference(ledger.nodes[source])

@@ -29,7 +29,9 @@ class PodIndex:
         by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for key in sorted(managed):
             pod = cache.adopt(managed[key].uid, managed[key])
-            if pod is None:
+            # Only a finalizer keeps such a pod. Others that have ended still record the plan of their successor.
+            is_leftover = managed[key].has_ended and managed[key].uid in state.stuck_pods
+            if pod is None or is_leftover:
                 continue
             self.all.append(pod)
             self.keys[pod.uid] = key

@@ -30,6 +30,7 @@ from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.profiling import RowSize, hash_profiling_inputs, is_measured, lacks_row_size
 from ensemble_operator.manifests.resources import TORCH_BYTES
+from ensemble_operator.manifests.transform_profiling import PROFILER_RESOURCES
 from ensemble_operator.planner.variants.partitioning import pair_type, possible_pair_types
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
@@ -204,11 +205,19 @@ class ProfilingDevices:
     ) -> MissingProfile:
         """Return a missing profile with the device or the pair to measure it on, if one is free."""
         if missing.is_transform:
-            return missing
+            return replace(missing, needs_gpu_node=constraints.can_use_gpus and not self._has_cpu_node(constraints))
         pod_key = namespace, missing.pod
         device = self.device_for(pod_key, missing.key, samples, constraints)
         pair = None if device else self.pair_for(pod_key, missing.key, constraints)
         return replace(missing, device=device) if pair is None else replace(missing, device=pair[0], second=pair[1])
+
+    def _has_cpu_node(self, constraints: NodeConstraints) -> bool:
+        """Return whether a node has capacity for the transforms' profiling pod, and admits it without a GPU."""
+        return any(
+            self._left.can_add_pod(name, PROFILER_RESOURCES.cpu_millis, PROFILER_RESOURCES.memory_bytes)
+            for name, node in self._left.nodes.items()
+            if explain_unschedulable(node, constraints) is None and not constraints.requires_gpu(node)
+        )
 
     def device_for(
         self, pod_key: ObjectKey, key: ProfileKey, samples: Iterable[Device], constraints: NodeConstraints
@@ -244,7 +253,9 @@ class ProfilingDevices:
             device = self._free(kind, replace(constraints, priority=None))
             if device is not None and not device.awaits:
                 return device
-        for name, node in sorted(self._left.nodes.items(), key=lambda item: (item[1].pool is not None, item[0])):
+        nodes = self._left.nodes.values()
+        for node in sorted(nodes, key=lambda node: (node.pool is not None, constraints.requires_gpu(node), node.name)):
+            name = node.name
             if explain_unschedulable(node, constraints) is None:
                 of_kind = {k: 1 for k in self._left.count_free(name, constraints) if k.type == kind}
                 for device in self._left.pick(name, of_kind, constraints):

@@ -14,9 +14,9 @@ from statistics import median_low
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import TRANSFORMS, ClusterIndex, MissingProfile
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
-from ensemble_operator.controller.scheduler.demand import Demand, get_device_limit
+from ensemble_operator.controller.scheduler.demand import Demand, compute_pod_overhead, get_device_limit
 from ensemble_operator.inventory.constraints import explain_unschedulable
-from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, MILLIS
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, MILLIS, compute_pod_millis, count_cores
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.manifests.transform_profiling import make_transform_pod_name
 from ensemble_operator.manifests.transforms import find_transform_profile, get_transform_key
@@ -68,7 +68,10 @@ def assign_transform_cores(
     if cores is None:
         usable = [node for node in nodes if explain_unschedulable(node, demand.constraints) is None]
         held = max((pod.transform.cores for pod in pods if pod.serving and pod.transform), default=0)
-        cores = _choose_cores(problem, get_device_limit(demand.spec, problem, max_devices), usable, held)
+        devices = get_device_limit(demand.spec, problem, max_devices)
+        cores = _choose_cores(problem, devices, usable, held)
+        if demand.constraints.millis is not None and not stage.has_fixed_workers:
+            cores = min(cores, _count_quota_cores(demand, problem, devices, pods))
     return replace(problem, transform=replace(stage, cores=cores))
 
 
@@ -107,6 +110,35 @@ def _choose_cores(problem: Problem, devices: int, nodes: Sequence[Node], held: i
     if DeviceKind.SIMULATED in kinds:  # no ledger places such a pod, and it has no core otherwise
         available = max(1, available)
     return min(wanted, available)
+
+
+def _count_quota_cores(demand: Demand, problem: Problem, devices: int, pods: Sequence[AdoptedPod]) -> int:
+    """Return the cores that the namespace's CPU quota leaves for the transforms of each replica."""
+    assert demand.constraints.millis is not None
+    overhead, _ = compute_pod_overhead(demand, None)
+    # The quota of the present pods becomes free when they are replaced.
+    total = demand.constraints.millis + sum(_count_planned_millis(pod) + overhead for pod in pods if pod.running)
+    autoscaling = demand.spec.autoscaling
+    replicas = demand.spec.replicas if autoscaling is None else autoscaling.min_replicas
+    millis = total // max(1, replicas) - overhead
+
+    if demand.spec.can_use_gpus and any(device.kind is DeviceKind.GPU for device in problem.devices):
+        has_cpu_members = any(DeviceKind.GPU not in member.device_kinds for member in demand.spec.members)
+    else:
+        has_cpu_members = DeviceKind.CPU in demand.constraints.kinds
+    if not has_cpu_members:
+        return max(0, (millis - devices * GPU_MILLIS) // MILLIS)
+    # If the quota is short for both, the members keep half of it, and at least one device.
+    device_millis = demand.constraints.cores_per_device * MILLIS
+    member_millis = min(devices * device_millis, max(device_millis, millis // 2))
+    return max(0, (millis - member_millis) // MILLIS)
+
+
+def _count_planned_millis(pod: AdoptedPod) -> int:
+    """Return the millicores of a pod's devices and transforms."""
+    gpus = sum(device.kind is DeviceKind.GPU for device in pod.devices)
+    transform_cores = pod.transform.cores if pod.transform else 0
+    return compute_pod_millis(sum(map(count_cores, pod.devices)), gpus) + transform_cores * MILLIS
 
 
 def _count_needed_cores(problem: Problem, devices: int, *, on_cpus: bool) -> int:

@@ -470,7 +470,9 @@ def _pod_progress_condition(view: StatusInput) -> Condition:
 
 
 def _list_desired_pods(view: StatusInput) -> set[str]:
-    pod_sets = desired_pod_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
+    if view.ensemble is None:
+        return set()
+    pod_sets = desired_pod_sets(view.ensemble, view.decision, view.existing.pods, view.changes.stuck)
     return {name for pod_set in pod_sets for name in pod_set.pods}
 
 

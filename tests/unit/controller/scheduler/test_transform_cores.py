@@ -10,6 +10,7 @@ import pytest
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
@@ -46,7 +47,7 @@ def transform_profile(body: Body, seconds: float, **facts: object) -> Body:
 
 
 def decide(*bodies: Body, allow_custom_code: bool = True) -> Decision:
-    scheduler = Scheduler(600 * MIB, {}, allow_custom_code=allow_custom_code)
+    scheduler = Scheduler(600 * MIB, {}, policy=TenantPolicy(("*",) if allow_custom_code else ()))
     return scheduler(cluster_state(*bodies), math.inf).ensembles["n", "digits"]
 
 
@@ -147,7 +148,7 @@ def test_running_pod_keeps_its_cores_when_nodes_change() -> None:
 def test_autoscaler_gets_the_capacity_in_items() -> None:
     def find_goodput(seconds: float) -> float:
         body = with_transform(objective={"p99Ms": 2000}, autoscaling={"maxDevices": 2})
-        scheduler = Scheduler(600 * MIB, {}, allow_custom_code=True)
+        scheduler = Scheduler(600 * MIB, {}, policy=TenantPolicy(("*",)))
         state = cluster_state(body, profile(), transform_profile(body, seconds), node("node"))
         while (decision := scheduler(state, math.inf).ensembles["n", "digits"]).scaling.is_sizing:
             pass

@@ -82,7 +82,7 @@ def pods(ready=True, problem=None, ended=None):
     )
     from ensemble_operator.controller.rollout.diff import desired_pod_sets
 
-    (name,) = desired_pod_sets(ensemble(), DECISION)[0].pods
+    (name,) = desired_pod_sets(ensemble(), DECISION, {}, ())[0].pods
     return {name: own}
 
 

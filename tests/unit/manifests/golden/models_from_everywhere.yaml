@@ -108,9 +108,7 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
-  tolerations:
-  - key: nvidia.com/gpu
-    operator: Exists
+  tolerations: []
   containers:
   - name: runtime
     image: registry.example/runtime:full

@@ -105,9 +105,7 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
-  tolerations:
-  - key: nvidia.com/gpu
-    operator: Exists
+  tolerations: []
   containers:
   - name: runtime
     image: registry.example/runtime:onnx

@@ -136,9 +136,7 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
-  tolerations:
-  - key: nvidia.com/gpu
-    operator: Exists
+  tolerations: []
   containers:
   - name: runtime
     image: registry.example/runtime:onnx
@@ -342,9 +340,7 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
-  tolerations:
-  - key: nvidia.com/gpu
-    operator: Exists
+  tolerations: []
   containers:
   - name: runtime
     image: registry.example/runtime:onnx
