@@ -30,6 +30,7 @@ from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate, read_keys
 from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
+from ensemble_runtime.gateway.http.backlog import Acceptor
 from ensemble_runtime.gateway.http.fastlane import FastLaneConnection, FastLaneServer
 from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.gateway.response import refresh_date_header
@@ -45,7 +46,6 @@ from ensemble_runtime.supervise import supervisor
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
-_BACKLOG = 1024
 _SWEEP_SECONDS = 1.0
 _SPAN_FLUSH_SECONDS = 1.0
 RELOAD_SECONDS = 2
@@ -65,7 +65,7 @@ class HttpPort:
     """An HTTP server with the limits and timeouts of `limits`. Connections start in the fast lane."""
 
     _manager: web.Server
-    _server: asyncio.Server
+    _acceptor: Acceptor
 
     def __init__(
         self,
@@ -98,13 +98,14 @@ class HttpPort:
         await self._runner.setup()
         assert self._runner.server is not None
         self._manager = self._runner.server
-        self._server = await asyncio.get_running_loop().create_server(
+        self._acceptor = Acceptor(
+            sock,
+            context,
             lambda: FastLaneConnection(self._lane),
-            sock=sock,
-            backlog=_BACKLOG,
-            ssl=context,
-            ssl_handshake_timeout=None if context is None else limits.HEADER_TIMEOUT_SECONDS,
+            lambda: self._max_connections - self.connection_count,
+            self._lane.service.config.serving.gateway_count,
         )
+        await self._acceptor.start()
 
     def sweep(self) -> None:
         """Advance the timeouts of both lanes by one second."""
@@ -117,7 +118,7 @@ class HttpPort:
 
     async def stop(self) -> None:
         """Stop accepting, and drain the requests in flight for at most `serving.drainMs`."""
-        self._server.close()
+        await self._acceptor.stop()
         await asyncio.gather(self._lane.drain(self._drain_seconds), self._runner.cleanup())
 
 
