@@ -54,7 +54,7 @@ class Outcome:
     @property
     def answered(self) -> bool:
         """Whether the outputs hold a prediction."""
-        return self.verdict in (Verdict.COMPLETE, Verdict.PARTIAL)
+        return self is COMPLETE or self.verdict in (Verdict.COMPLETE, Verdict.PARTIAL)
 
 
 COMPLETE = Outcome(Verdict.COMPLETE, {})

@@ -221,8 +221,11 @@ class BodyBuffer:
         """Return whether parsing the body would block the event loop."""
         return len(self._data) > INLINE_BYTES
 
-    def parse(self) -> tuple[InferRequest, memoryview]:
+    def parse(self, has_image: bool) -> tuple[InferRequest, memoryview]:
         """Return the request and the bytes of its binary tensors. This has no side effects, so a thread may run it.
+
+        Args:
+            has_image: The result of `has_image`.
 
         Raises:
             RequestError: The body is invalid.
@@ -235,7 +238,7 @@ class BodyBuffer:
         parser = self._service.parser
         if self._json_bytes == 0:
             request = self._parse_raw(body)
-        elif self._json_bytes is None and is_image(body):
+        elif has_image:
             request = parser.parse_image(body, self._query or {}, is_v1=self._is_v1)
         elif self._is_v1:
             request = parser.parse_v1(body)

@@ -323,11 +323,12 @@ class InferenceCall:
         assert buffer is not None
         has_image = buffer.has_image()
         if not has_image and not buffer.is_large():
-            self._accept_parsed(*buffer.parse())
+            self._accept_parsed(*buffer.parse(has_image))
             return
         self._phase = Phase.PARSING
         executor = self._service.file_executor if has_image else None
-        asyncio.get_running_loop().run_in_executor(executor, buffer.parse).add_done_callback(self._on_parsed)
+        parsing = asyncio.get_running_loop().run_in_executor(executor, buffer.parse, has_image)
+        parsing.add_done_callback(self._on_parsed)
 
     def _on_parsed(self, parsing: asyncio.Future[tuple[InferRequest, memoryview]]) -> None:
         try:
@@ -338,7 +339,7 @@ class InferenceCall:
             self._fail(_to_request_error(error, "decode a request body"))
 
     def _accept_parsed(self, request: InferRequest, tensors: memoryview) -> None:
-        if request.image is None:
+        if request.hint is not None and request.image is None:
             self._service.log_hint(request)
         if self._request_lease(request, tensors):
             self._finish_inputs()

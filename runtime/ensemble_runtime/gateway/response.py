@@ -219,6 +219,12 @@ class ResponseTemplate:
         return Response(200, parts, len(self.json), None, None, self.cached_headers, self.is_large)
 
 
+def json_response(body: bytes | memoryview) -> Response:
+    """Return a successful response that is all JSON. A large body is a memoryview."""
+    headers = b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(body)
+    return Response(200, (body,), None, None, None, headers, isinstance(body, memoryview))
+
+
 def serialize_headers(response: Response, content_length: int, keep_alive: bool) -> bytes:
     """Serialize the headers that follow the status line and Date, including the final empty line."""
     fields = response.headers() | {"Content-Length": str(content_length)}

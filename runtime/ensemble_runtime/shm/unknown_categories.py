@@ -39,6 +39,8 @@ class UnknownCategoryTable:
         self.is_used = allocator.words(1)
         """Whether any member has categories. Until then, gateways skip the table."""
         self._bits = allocator.array((rows, len(self._members), mask_bytes), "u1")
+        self._bytes = self._bits.reshape(-1).data
+        self._clear_row = bytes(len(self._members) * mask_bytes)
         self._totals = allocator.array((gateways, len(self._members), len(self._columns)), "u8")
 
     def mark(self, member: str, column: str, rows: NDArray[Any]) -> None:
@@ -50,7 +52,7 @@ class UnknownCategoryTable:
     def read(self, first: int, count: int) -> UnknownRows:
         """Return what the members have recorded for a request's rows."""
         found: dict[str, dict[str, list[int]]] = {}
-        if not np.count_nonzero(self._bits[first : first + count]):
+        if self._is_clear(first, count):
             return found
         for member, name in enumerate(self._members):
             masks = self._unpack(first, count, member)
@@ -60,13 +62,12 @@ class UnknownCategoryTable:
 
     def clear(self, first: int, count: int, gateway: int | None = None) -> None:
         """Clear rows that no cell holds any more. With `gateway`, add them to its totals first."""
-        bits = self._bits[first : first + count]
-        if not np.count_nonzero(bits):
+        if self._is_clear(first, count):
             return
         if gateway is not None:
             for member in range(len(self._members)):
                 self._totals[gateway, member] += self._unpack(first, count, member).sum(axis=0, dtype=np.uint64)
-        bits[:] = 0
+        self._bits[first : first + count] = 0
 
     def read_totals(self) -> dict[tuple[str, str], int]:
         """Return the rows of all gateways by member and column, without the pairs that have none."""
@@ -75,6 +76,11 @@ class UnknownCategoryTable:
         totals = self._totals.sum(axis=0)
         pairs = np.argwhere(totals).tolist()
         return {(self._members[member], self._columns[column]): int(totals[member, column]) for member, column in pairs}
+
+    def _is_clear(self, first: int, count: int) -> bool:
+        """Return whether no bit of these rows is set. This runs twice for each request, so it avoids NumPy."""
+        size = len(self._clear_row)
+        return self._bytes[first * size : (first + count) * size].tobytes() == self._clear_row * count
 
     def _unpack(self, first: int, count: int, member: int) -> NDArray[np.uint8]:
         """Return a member's bits with shape (rows, columns)."""

@@ -47,6 +47,7 @@ class ItemEncoder(ResponseEncoder):
         super().__init__(config, regions, revision, outputs)
         self._media_types = {spec.name: spec.media_types[0] for spec in outputs if spec.is_file and spec.media_types}
         """The media type of each output that is a file."""
+        self._has_fixed_shapes = all(spec.fixed and not spec.is_file for spec in outputs)
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
         """Return None, because the shapes of the results are only known on completion."""
@@ -62,6 +63,8 @@ class ItemEncoder(ResponseEncoder):
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """See `ResponseEncoder.needs_thread`."""
+        if self._has_fixed_shapes and request.rows * len(request.outputs) <= self._max_inline_rows:
+            return False
         elements = 0
         for choice in request.outputs:
             if choice.signal is not None:
@@ -80,7 +83,7 @@ class ItemEncoder(ResponseEncoder):
 
     def _list_unequal_shapes(self, choice: RequestedOutput, lease: Lease) -> list[tuple[int, ...]]:
         """Return the shape of each item's result, or nothing if all have the same."""
-        if choice.signal is not None:
+        if choice.signal is not None or lease.rows == 1:
             return []
         shapes = _list_shapes(self._read_values(choice, lease))
         return shapes if len(set(shapes)) > 1 else []

@@ -26,6 +26,7 @@ from ensemble_runtime.gateway.response import (
     ResponseTemplate,
     copy_tensor,
     join_buffers,
+    json_response,
     serialize_headers,
 )
 from ensemble_runtime.shm.codes import BAD_VALUE, REASONS
@@ -101,6 +102,9 @@ class ResponseEncoder:
             and not (spec.text or spec.has_probabilities)
         }
         """Names of the outputs whose rule is undefined for negative values."""
+        self._is_bf16 = tuple(spec.datatype is Datatype.BF16 for spec in self._specs)
+        self._max_inline_rows = min(_count_inline_rows(spec) for spec in self._specs)
+        """A response with this many rows in all its outputs is small, whichever outputs they are."""
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
         """Return a template if the request and the outcome determine the whole response except its tensors."""
@@ -153,6 +157,8 @@ class ResponseEncoder:
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """Return whether encoding would block the event loop, which is mostly the case for large JSON."""
+        if request.rows * len(request.outputs) <= self._max_inline_rows:
+            return False
         outputs = [lease.output(index) for index in range(len(self._specs))]
         read = [choice for choice in request.outputs if choice.top_k or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
@@ -161,18 +167,23 @@ class ResponseEncoder:
         return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES or has_many_objects
 
     def _encode_v1(self, key: str, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
-        choices = [choice for choice in request.outputs if choice.member not in outcome.missing]
-        self._check_finite(choices, lease)
-        outputs = {choice.name: self._read_v1_output(choice, lease) for choice in choices}
-        parameters = self._parameters(request, outcome)
-        extra = {name: value for name, value in (("id", request.id), ("parameters", parameters)) if value}
+        outputs = {}
+        for choice in request.outputs:
+            if choice.member not in outcome.missing:
+                outputs[choice.name] = self._read_v1_output(choice, lease)
+        extra: dict[str, Any] = {"id": request.id} if request.id else {}
+        if parameters := self._parameters(request, outcome):
+            extra["parameters"] = parameters
         parts = v1.encode_predictions(key, outputs, extra)
-        is_large = sum(map(len, parts)) > LARGE_BODY_BYTES
-        return Response(200, (join_buffers(parts) if is_large else b"".join(parts),))
+        body = join_buffers(parts) if sum(map(len, parts)) > LARGE_BODY_BYTES else b"".join(parts)
+        may_have_nan = isinstance(body, memoryview) or body.find(b"null") >= 0
+        if may_have_nan:
+            self._check_finite([choice for choice in request.outputs if choice.name in outputs], lease)
+        return json_response(body)
 
     def _read_v1_output(self, choice: RequestedOutput, lease: Lease) -> v1.Rows:
         values = self._read_output(choice, lease)
-        is_bf16 = choice.signal is None and self._specs[choice.index].datatype is Datatype.BF16
+        is_bf16 = choice.signal is None and self._is_bf16[choice.index]
         return round_to_bf16(values) if is_bf16 else values
 
     def _encode_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
@@ -190,6 +201,8 @@ class ResponseEncoder:
         if arrays.has_null or b"null" in document:
             self._check_finite([c for c in request.outputs if c.member not in outcome.missing], lease)
         parts = arrays.parts(document)
+        if len(parts) == 1 and not tensors:
+            return json_response(document)
         return Response(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
 
     def _encode_output(self, choice: RequestedOutput, lease: Lease, arrays: ChunkedArrayWriter) -> EncodedOutput:
@@ -274,6 +287,8 @@ class ResponseEncoder:
 
     def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
         found: dict[str, Any] = ({} if request.hint is None else {"hint": request.hint}) | self._revision
+        if outcome is COMPLETE:
+            return found
         if outcome.unknown_categories:
             found |= self._count_unknown_categories(outcome.unknown_categories)
         if outcome.verdict is Verdict.PARTIAL:
@@ -303,6 +318,12 @@ class ResponseEncoder:
             document["parameters"] = parameters
         document["outputs"] = entries
         return orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY)
+
+
+def _count_inline_rows(spec: TensorSpec) -> int:
+    """Return how many rows of an output the event loop may encode, even if they have the largest shape."""
+    elements = spec.row_bytes // spec.itemsize
+    return min(CHUNK_ELEMENTS // elements, LARGE_BODY_BYTES // spec.row_bytes, v1.MAX_INLINE_OBJECTS)
 
 
 def outcome_error(outcome: Outcome) -> RequestError:

@@ -86,7 +86,10 @@ def _describe_field(data: object, problem: str | None = None) -> Field:
     shape, first = [], data
     while isinstance(first, list):
         shape.append(len(first))
-        first = next((value for value in first if value is not None), None)
+        values, first = first, None
+        for first in values:
+            if first is not None:
+                break
     if isinstance(first, DeferredArray):
         inner, first = first.inspect()
         shape += inner
