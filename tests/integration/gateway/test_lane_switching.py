@@ -71,6 +71,16 @@ def test_inference_returns_to_the_fast_lane(served: Any, kind: str) -> None:
             assert exchange(wire, make_inference(served)) == (200, "fast")
 
 
+def test_v1_requests_get_the_same_response_in_both_lanes(served: Any, lane: str) -> None:
+    trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+    for path in ("/v1/models/digits:predict", "/v1/models/digits/versions/3:predict"):
+        for headers in ({}, trace, {"Inference_Header_Content_Length": 5}):
+            response = served.post_json({"instances": [[1, 2, 3, 4]]}, lane, path=path, **headers)
+            assert (get_lane(response), response.json) == (lane, {"predictions": [[2, 3, 4, 5]]})
+    response = served.post_json({"instances": [[1, 2, 3, 4], [1, None, 3, 4]]}, lane, path=path)
+    assert response.status == 400 and "NaN for row 1" in response.json["error"]
+
+
 def test_pipelined_requests_keep_their_order_across_lanes(served: Any) -> None:
     """Requests are cut at random bytes, so that aiohttp often holds part of one while it responds to another."""
     generator = random.Random(0)
