@@ -75,6 +75,24 @@ def test_profile_ends_when_the_cost_per_row_is_flat(
     assert (sampled == expected) is is_quick
 
 
+@pytest.mark.parametrize(("is_forest", "sizes", "fused_sizes"), [(True, [1, 16], [1, 16]), (False, [1], [])])
+def test_slow_forest_is_batched_and_fused_before_it_is_tuned(
+    is_forest: bool, sizes: list[int], fused_sizes: list[int]
+) -> None:
+    class Untuned(ScriptedProcess):
+        def loaded(self) -> int:
+            return 1
+
+        def sample(self, size: int) -> dict[str, Any]:
+            return super().sample(size) | {"isForest": is_forest}
+
+    records = _take_first_samples(Untuned(0.06, 0.07), BackgroundLoad(None, ()), (1, 16), {}, max_seconds=0.05)
+    known = {record["batchSize"]: record for record in records}
+    fused = module.measure_fusion_cost(None, cores(0), known, is_quick=True)
+    assert list(known) == sizes
+    assert [record["batchSize"] for record in fused if record["furtherSeconds"] < record["seconds"]] == fused_sizes
+
+
 def test_quick_profile_is_cheapest_per_row_at_its_largest_size() -> None:
     found = [{"batchSize": size, "seconds": seconds} for size, seconds in ((1, 3.0), (2, 1.0), (4, 4.0))]
     assert [x["seconds"] for x in module._favor_large_batches(found)] == pytest.approx([4.0, 2.04, 3.0])

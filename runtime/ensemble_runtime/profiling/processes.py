@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from ensemble_runtime.backends.checks import classify_errors
-from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.backends.trees.model import TabularModel
+from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.resources import (
@@ -29,6 +30,7 @@ from ensemble_runtime.devices.resources import (
     retain_freed_memory,
 )
 from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.loader import Model, is_slow_to_warm_up, load_member, preload_modules
@@ -295,7 +297,18 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     meter = GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
     path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
     load = partial(load_member, subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
-    model, loaded = load(cache=cache), 1
+    traits: dict[str, bool] = {}
+
+    def estimate_tuning(bare: Model) -> Model:
+        if not _is_plain_forest(subject.member, unwrap_engine(bare)):
+            return bare
+        traits["isForest"] = True
+        if cache.is_postponed() and isinstance(bare, TabularModel):
+            return bare.with_predictor(bare.predictor)  # without the DataFrame, which no engine needs
+        return bare
+
+    model = load(cache=cache, adapt=estimate_tuning if subject.is_quick else None)
+    loaded = 1
     check_length(name, model, subject.inputs)
     rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
     if subject.is_quick and is_slow_to_warm_up(subject.member, path, device):
@@ -314,13 +327,20 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
             rows.add_copy(load(cache=cache))
             loaded += 1
         if measure:
-            found = {**costs(size), "engine": ",".join(cache.list_active())}
+            found = {**costs(size), **traits, "engine": ",".join(cache.list_active())}
             pipe.send({**found, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
             continue
         compute = rows.batch(size)
         pipe.send(size)
         while not pipe.poll():
             compute()
+
+
+def _is_plain_forest(member: Member, model: Model) -> bool:
+    """Return whether a model consists of trees, without the steps of a pipeline."""
+    if not isinstance(model, TabularModel) or model.estimator.takes_frame:
+        return False
+    return model.estimator.read_forest is not None or member.model.format == ModelFormat.CATBOOST
 
 
 def _fusion_timer(

@@ -49,6 +49,8 @@ MAX_SAMPLE_SPREAD = 1.1
 QUICK_BATCH_SECONDS = 0.05
 """A quick profile ends with a batch that takes this long."""
 _QUICK_SIZE_GAIN = 1.02
+_FURTHER_FOREST_SHARE = 0.25
+"""The estimated part of its own time that a forest adds to a fused group."""
 MAX_TURNS = 4
 _MAX_TURN_SECONDS, _MAX_TURN_BYTES = 0.02, 256 * 2**20
 """A slower or larger member evicts its own caches, so it needs no copies."""
@@ -66,8 +68,13 @@ def measure_fusion_cost(
     Args:
         device: A CPU set or a GPU.
         known: The records, by batch size.
-        is_quick: Measure nothing, and assume that fusion saves only the dispatch to each member.
+        is_quick: Measure nothing, and assume that fusion saves only the dispatch to each member, except for forests.
     """
+    if is_quick and any(record.get("isForest") for record in known.values()):
+        # These may be the times of the library, so even a slow forest can gain.
+        for record in known.values():
+            yield record | {"furtherSeconds": _FURTHER_FOREST_SHARE * record["seconds"]}
+        return
     if not known or not can_gain_from_fusion(device.kind, known[min(known)]["seconds"]):
         return
     missing = {size: record for size, record in sorted(known.items()) if not record.get("furtherSeconds")}
@@ -105,7 +112,8 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
         "baselineBytes", "engine"}``, where memoryBytes excludes the baseline. A size yields one after its first sample,
         and a final one that replaces it, unless memory runs out. GPU records add ``"contextBytes"``, the part of
         memoryBytes that the cells of a process share. If copies overlap other batches, they also add
-        ``"uploadSeconds"`` and ``"downloadSeconds"``, which seconds excludes.
+        ``"uploadSeconds"`` and ``"downloadSeconds"``, which seconds excludes. Quick records of trees add
+        ``"isForest"``.
 
         If the request enables fusion, small members yield their results again, including the known sizes, with
         ``"architecture"`` and ``"furtherSeconds"``, the time per batch of each additional fused member.
@@ -246,7 +254,9 @@ def _take_first_samples(
         record: dict[str, Any] = {"batchSize": size, **process.sample(size)}
         memory_bytes, seconds[size] = record["memoryBytes"], record["seconds"]
         yield record
-        if seconds[size] >= max_seconds or size >= find_largest_useful_size(seconds):
+        # A forest becomes many times faster with its engines, so its plan needs the larger sizes.
+        is_too_slow = seconds[size] >= max_seconds and not record.get("isForest")
+        if is_too_slow or size >= find_largest_useful_size(seconds):
             return
 
 

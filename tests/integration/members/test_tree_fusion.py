@@ -10,8 +10,11 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.backends.trees.features import FeatureTable
+from ensemble_runtime.commands.profiling import ProfileRequest
+from ensemble_runtime.commands.table import PROFILE
 from ensemble_runtime.config import Engines, Member, ModelSource, TensorSpec
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.trees import fusion, nodes, walk
@@ -138,3 +141,22 @@ def test_merged_forest_that_swaps_its_members_is_rejected(tmp_path, monkeypatch)
     monkeypatch.setattr(fusion, "_merge_forests", lambda *arguments: replace(merge(*arguments), members=[1, 0]))
     models = [train("LightGBM", table) for table in TABLES[:2]]
     assert fuse(load_group("LightGBM", models, tmp_path))[1] == [SHARED]
+
+
+def test_quick_profile_expects_an_untuned_forest_to_gain_from_fusion(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    model = train("LightGBM", make_table(3000), classes=6)
+    group = load_group("LightGBM", [model], tmp_path)
+    assert group.file_bytes >= nodes.MIN_CACHED_BYTES, "its tuning is postponed"
+    request = ProfileRequest(
+        members=group.members,
+        inputs=group.inputs,
+        outputs=group.outputs,
+        devices=[group.device],
+        batch_sizes=[1],
+        folds=True,
+        quick=True,
+    )
+    (record,) = [record for record in run_runtime_command(PROFILE, request) if "architecture" in record]
+    assert record["engine"] == "reference"
+    assert record["furtherSeconds"] < record["seconds"] / 2
