@@ -176,6 +176,10 @@ bench-records: $(DEV_READY) ## JSON records for tree ensembles, beside their lib
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
+.PHONY: bench-tree-engines
+bench-tree-engines: $(DEV_READY) ## CPU time per row of each tree engine, at three batch sizes
+	OPENBLAS_NUM_THREADS=1 $(BIN)/python -m benchmarks.workloads.tree_engines $(ARGS)
+
 bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor beside the persisted one and mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.autogluon_serving $(ARGS)
 

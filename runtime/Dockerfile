@@ -33,8 +33,10 @@ RUN set -eu; \
       ${INSTALL} "$lock"; \
     fi
 COPY . .
+# The tree kernel is compiled here, so that no pod waits for it.
 RUN /opt/builder/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /wheels . \
  && /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-index --no-deps /wheels/*.whl \
+ && /opt/ensembles/bin/python -m ensemble_runtime.engines.trees.compiler \
  && find /opt/ensembles -type d -name tests -prune -exec rm -rf {} +
 
 FROM ${BASE}

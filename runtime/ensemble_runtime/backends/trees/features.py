@@ -308,22 +308,31 @@ def _spell_number(number: float, column_type: ColumnType | None) -> str:
     return str(int(number)) if float(number).is_integer() else repr(number)
 
 
+def _to_selector(positions: list[int]) -> slice | Array:
+    """Return a slice if the positions are consecutive, because it selects them without a copy."""
+    end = positions[0] + len(positions)
+    return slice(positions[0], end) if positions == list(range(positions[0], end)) else np.array(positions)
+
+
 class _CodedColumns:
     """Categorical columns of one input. They are encoded together, which saves NumPy calls for small batches."""
 
     def __init__(self, readers: Mapping[int, FeatureReader]) -> None:
         """`readers` has the reader of each feature, by the feature's position."""
-        self.features = np.array(list(readers))
+        self.features = _to_selector(list(readers))
         self._input = next(iter(readers.values())).column.input
-        self._positions = np.array([reader.column.position for reader in readers.values()])
+        self._positions = _to_selector([reader.column.position for reader in readers.values()])
         self._indexes = [reader.index for reader in readers.values() if reader.index is not None]
+        most_categories = max(len(reader.categories) for reader in readers.values())
+        self._values: Array = np.append(np.arange(most_categories), [np.nan, np.nan])
+        """The value of each code. `_NULL` and `_UNKNOWN` count from the end."""
         self._labels = tuple(reader.label for reader in readers.values())
 
     def read(self, tables: Sequence[Array], members: tuple[str, ...]) -> Array:
         """Return the codes, with NaN for null and unknown categories, and report the unknown ones for these members."""
-        codes = _find_codes(self._indexes, tables[self._input].take(self._positions, axis=1))
+        codes = _find_codes(self._indexes, tables[self._input][:, self._positions])
         report_unknown_columns(members, self._labels, codes == _UNKNOWN)
-        return np.where(codes < 0, np.nan, codes)
+        return self._values.take(codes)
 
 
 class FeatureTable:
@@ -349,7 +358,8 @@ class FeatureTable:
         for index in range(len(inputs)):
             own = [i for i, x in enumerate(self.readers) if x.is_plain_number and x.column.input == index]
             if own:
-                self._copies.append((index, np.array(own), np.array([self.readers[i].column.position for i in own])))
+                positions = [self.readers[i].column.position for i in own]
+                self._copies.append((index, _to_selector(own), _to_selector(positions)))
         is_in_order = [column.position for _, column in pairs] == list(range(math.prod(inputs[0].shape)))
         self._is_passed_through = len(inputs) == 1 and is_in_order and not self._converted
         self._names = [feature.name or i for i, (feature, _) in enumerate(pairs)]
@@ -395,7 +405,7 @@ class FeatureTable:
             return np.ascontiguousarray(tables[0], self._dtype)
         matrix = np.empty((len(tables[0]), len(self.readers)), self._dtype)
         for index, features, positions in self._copies:
-            matrix[:, features] = tables[index].take(positions, axis=1)
+            matrix[:, features] = tables[index][:, positions]
         for columns in self._coded:
             matrix[:, columns.features] = columns.read(tables, self.members)
         for i, reader in self._uncoded.items():

@@ -68,13 +68,14 @@ def read_or_compile(folders: list[Path]) -> bytes:
     """Return the object code from one of the folders, or compile it and store it in the first writable one, if any."""
     digest = hashlib.sha256(_SOURCE.read_bytes()).hexdigest()[:16]
     paths = [folder / f"kernel-{digest}-{platform.machine()}.bin" for folder in folders]
+    if code := _read_code(paths):
+        return code
     with _SOURCE.open("rb") as lock:
         # Workers start together, and only the first one is to compile.
         with suppress(OSError):  # some network filesystems have no such locks
             fcntl.flock(lock, fcntl.LOCK_EX)
-        for path in paths:
-            if code := _read_code(path):
-                return code
+        if code := _read_code(paths):
+            return code
         code = _run_numba()
         for path in paths:
             with suppress(OSError):
@@ -84,14 +85,15 @@ def read_or_compile(folders: list[Path]) -> bytes:
     return code
 
 
-def _read_code(path: Path) -> bytes | None:
-    """Return the code in a file, or None if the file is missing or damaged."""
-    try:
-        content = path.read_bytes()
-    except OSError:
-        return None
-    code = content[_CHECKSUM_BYTES:]
-    return code if hashlib.sha256(code).digest() == content[:_CHECKSUM_BYTES] else None
+def _read_code(paths: list[Path]) -> bytes | None:
+    """Return the code in the first file that is neither missing nor damaged."""
+    for path in paths:
+        with suppress(OSError):
+            content = path.read_bytes()
+            code = content[_CHECKSUM_BYTES:]
+            if hashlib.sha256(code).digest() == content[:_CHECKSUM_BYTES]:
+                return code
+    return None
 
 
 def _run_numba() -> bytes:

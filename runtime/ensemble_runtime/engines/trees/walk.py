@@ -17,6 +17,8 @@ _WORD_BITS = 32
 _BLOCK_TREES = 128
 _TILE_BYTES = 2**17
 """The most bytes of split bits that are kept at once, so that they stay in the CPU's cache."""
+_Buffer = ctypes.c_char * 0
+"""Passes an array's address faster than `ndarray.ctypes` does."""
 
 
 class NumbaTreeEngine(TreeEngine):
@@ -179,10 +181,10 @@ class WalkedForest:
         Raises:
             ValueError: The matrix has another number of columns than the forest.
         """
-        matrix = np.ascontiguousarray(matrix, np.float64)
         rows, columns = matrix.shape
         if columns != self._sizes.columns:
             raise ValueError(f"got {columns} features, expected {self._sizes.columns}")
         scores = np.zeros((rows, self._sizes.scores))
-        self._kernel.add_leaves(matrix.ctypes.data, scores.ctypes.data, rows, *self._pointers)
+        features = matrix.astype(np.float64, copy=False).tobytes()  # row by row, whatever the strides
+        self._kernel.add_leaves(features, _Buffer.from_buffer(scores), rows, *self._pointers)
         return scores
