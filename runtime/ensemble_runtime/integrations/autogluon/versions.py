@@ -7,13 +7,22 @@ from contextlib import suppress
 from pathlib import Path
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.versions.pins import PYTHON, Pins, make_pins, normalize_name, parse_release
+from ensemble_runtime.versions.files import read_file_versions
+from ensemble_runtime.versions.pins import (
+    PYTHON,
+    SCIKIT_LEARN,
+    Pins,
+    make_pins,
+    normalize_name,
+    parse_release,
+    to_versions,
+)
 
 AUTOGLUON = "autogluon-tabular"
 
 _OLDEST_VERSION = "1.4"
 _MAX_FILE_BYTES = 2**24
-_SHARED_PACKAGES = ("numpy", "pandas", "scikit-learn", "scipy")
+_SHARED_PACKAGES = ("numpy", "pandas", "scipy")
 _MODEL_PACKAGES = {"catboost": "catboost", "fastainn": "fastai", "lgb": "lightgbm", "tabular_nn": "torch"}
 """By AutoGluon's module. XGBoost needs no pin, because AutoGluon saves its models in their stable format."""
 
@@ -36,7 +45,20 @@ def read_versions(folder: Path) -> Pins:
         metadata = json.loads(_read_start(folder / "metadata.json"))
         versions[PYTHON] = metadata["py_version"]
         versions |= {name: version for name, version in metadata["packages"].items() if normalize_name(name) in needed}
-    return make_pins(versions | {AUTOGLUON: autogluon})
+    return make_pins(versions | _read_sklearn_version(folder) | {AUTOGLUON: autogluon})
+
+
+def _read_sklearn_version(folder: Path) -> dict[str, str]:
+    """Return the version in the pickled estimators. A predictor that has none does not depend on it.
+
+    Of a package that is on the path twice, metadata.json lists the shadowed copy. It therefore supplies only the
+    packages that need no exact match, whose versions give way to AutoGluon's requirements.
+    """
+    for file in [folder / "learner.pkl", *sorted(folder.glob("models/**/model.pkl"))]:
+        recorded = to_versions(read_file_versions(file)) if file.is_file() else {}
+        if SCIKIT_LEARN in recorded:
+            return {SCIKIT_LEARN: recorded[SCIKIT_LEARN]}
+    return {}
 
 
 def _read_autogluon_version(folder: Path) -> str:
