@@ -138,6 +138,9 @@ lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requ
 	$(LOCK) pyproject.toml --extra runtime $(IMAGE_EXTRAS) -o requirements/runtime-onnx.lock
 	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-full.lock
 	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-cuda12.lock
+	for variant in onnx full cuda12; do \
+	  grep -oE '^[a-z][^ ]+' requirements/runtime-$$variant.lock >operator/ensemble_operator/publishing/images/data/$$variant.txt; \
+	done
 	$(LOCK_HERE) --extra dev -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
 	$(LOCK) requirements/release.in --constraint requirements/dev.lock -o requirements/release.lock

@@ -249,6 +249,10 @@ spec:
                             maxLength: 100
                             pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
                             type: string
+                        requireVersions:
+                          description: In `model`, reject installed versions that are incompatible with those of training,
+                            instead of warning. `ensemblectl push` sets it.
+                          type: boolean
                       required:
                       - uri
                       - format
@@ -539,6 +543,10 @@ spec:
                             maxLength: 100
                             pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
                             type: string
+                        requireVersions:
+                          description: In `model`, reject installed versions that are incompatible with those of training,
+                            instead of warning. `ensemblectl push` sets it.
+                          type: boolean
                       required:
                       - uri
                       - format
@@ -1398,6 +1406,10 @@ spec:
                           maxLength: 100
                           pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
                           type: string
+                      requireVersions:
+                        description: In `model`, reject installed versions that are incompatible with those of training, instead
+                          of warning. `ensemblectl push` sets it.
+                        type: boolean
                     required:
                     - uri
                     - format

@@ -41,10 +41,10 @@ def make_customers(count: int, seed: int) -> pd.DataFrame:
     return table
 
 
-def main(folder: Path) -> None:
+def main(folder: Path, seed: int = 0) -> None:
     predictor = TabularPredictor("churn", path=str(folder / "AutogluonModels" / "churn"), verbosity=1)
     predictor.fit(
-        make_customers(1000, seed=0),
+        make_customers(1000, seed),
         hyperparameters={"GBM": {"num_boost_round": 50}, "XGB": {"n_estimators": 30}, "RF": {"n_estimators": 30}},
         num_bag_folds=2,
         num_stack_levels=1,

@@ -45,3 +45,26 @@ class SearchPart(StrEnum):
     PRECISIONS = "precisions"
     MEMBERS = "members"
     CASCADE = "cascade"
+
+
+class ImageBuilder(StrEnum):
+    """The programs that build container images, in order of preference."""
+
+    DOCKER = "docker"
+    PODMAN = "podman"
+    BUILDAH = "buildah"
+
+
+class ImagePlatform(StrEnum):
+    """The platform of a container image."""
+
+    AMD64 = "linux/amd64"
+    ARM64 = "linux/arm64"
+
+
+class ImageVariant(StrEnum):
+    """The variants of the runtime image."""
+
+    ONNX = "onnx"
+    FULL = "full"
+    CUDA12 = "cuda12"

@@ -8,16 +8,13 @@ import os
 import shutil
 import subprocess
 from functools import cache
-from importlib.metadata import version
 from pathlib import Path
 
 from support.environments import provide_environment
-from support.testbed import images
 
 REQUIREMENT = "autogluon.tabular==1.6.3"
 OLDEST = "autogluon.tabular==1.4.0"
 TRAINING = Path(__file__).with_name("autogluon_training.py")
-IMAGE = images.with_extra("autogluon", REQUIREMENT, f"scikit-learn=={version('scikit-learn')}")
 
 
 @cache

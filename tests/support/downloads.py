@@ -15,7 +15,7 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).parents[1])
 
-from support import autogluon_predictors, third_party
+from support import autogluon_predictors, built_images, third_party
 from support.hub_models import provide_distilbert
 from support.nnunet.folders import provide_nnunet, provide_two_folds
 from support.testbed import enclosure, images
@@ -52,7 +52,8 @@ SLOW: Providers = {
     "go-client": third_party.provide_go_client,
     "node-client": third_party.provide_node_client,
     "perf-analyzer": third_party.provide_perf_analyzer,
-    "autogluon-image": partial(provide_image, autogluon_predictors.IMAGE),
+    "autogluon-image": partial(built_images.provide_layers, built_images.PREDICTOR),
+    "sklearn-image": partial(built_images.provide_layers, built_images.PIPELINE),
 }
 """For `make test-slow`."""
 

@@ -89,7 +89,12 @@ def provide_python(version: str) -> Path:
     on_path = shutil.which(name)
     if on_path and _can_run(on_path, "--version"):  # pyenv has shims for versions that are not active
         return Path(on_path)
+    return provide_standalone_python(version)
 
+
+def provide_standalone_python(version: str) -> Path:
+    """Return an interpreter from conda-forge or uv, whose folder also works in a container."""
+    name = f"python{version}"
     prefix = CACHE.with_name("python") / version
     from_conda = prefix / "bin" / name
     if not _can_run(from_conda, "--version"):
@@ -101,7 +106,7 @@ def provide_python(version: str) -> Path:
     if not _can_run(UV, "python", "install", "--no-bin", version):
         give_up = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
         give_up(f"{name} is not on the PATH, and neither micromamba nor uv can install it")
-    return Path(run(UV, "python", "find", "--no-project", version).stdout.strip())
+    return Path(run(UV, "python", "find", "--managed-python", "--no-project", version).stdout.strip())
 
 
 def _can_run(*command: str | Path) -> bool:

@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ensemble_operator.choices import Normalization, PixelRange, ScoreFormat, SearchPart
+from ensemble_operator.choices import (
+    ImageBuilder,
+    ImagePlatform,
+    ImageVariant,
+    Normalization,
+    PixelRange,
+    ScoreFormat,
+    SearchPart,
+)
 from ensemble_operator.cli.options import (
     AddressArgument,
     ColumnsOption,
@@ -1054,6 +1062,30 @@ def push(
         str | None, typer.Option(metavar="NAME", help="The Secret with which pods download from the destination.")
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List the files, and upload nothing.")] = False,
+    build_image: Annotated[
+        str | None,
+        typer.Option(
+            metavar="REF", help="Build an image with the versions of training, and push it to this repository."
+        ),
+    ] = None,
+    image: Annotated[str | None, typer.Option(metavar="REF", help="Serve with this existing image.")] = None,
+    build_context: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Only write the image's build context, and upload nothing.")
+    ] = None,
+    builder: Annotated[
+        ImageBuilder | None, typer.Option(help="The program that builds the image. Default: the first that works.")
+    ] = None,
+    base_image: Annotated[
+        str | None,
+        typer.Option(metavar="REF", help="A Debian-based image with the needed Python. Default: Docker Hub's python."),
+    ] = None,
+    platform: Annotated[
+        ImagePlatform | None, typer.Option(help="The platform of the cluster's nodes. Default: linux/amd64.")
+    ] = None,
+    variant: Annotated[
+        ImageVariant | None,
+        typer.Option(help="The runtime image whose packages to include. Default: the smallest that fits."),
+    ] = None,
 ) -> None:
     """Upload the local files of an ensemble, and print its manifest for a cluster.
 
@@ -1067,8 +1099,10 @@ def push(
         ensemblectl push ensemble.yaml oci://registry.example.com/models/churn > deploy/churn.yaml
     """
     from ensemble_operator.cli.commands.push import push_ensemble
+    from ensemble_operator.publishing.images.selection import ImageOptions
 
-    push_ensemble(file, destination, secret=secret, dry_run=dry_run)
+    images = ImageOptions(image, build_image, build_context, builder, base_image, platform, variant)
+    push_ensemble(file, destination, images, secret=secret, dry_run=dry_run)
 
 
 def status(

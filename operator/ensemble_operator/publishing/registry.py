@@ -28,6 +28,13 @@ from ensemble_runtime.util.filesystems import StorageError, storage_errors
 _CONFIG = b"{}"
 _CONFIG_DIGEST = f"sha256:{hashlib.sha256(_CONFIG).hexdigest()}"
 _MANIFEST_TYPE = oras.defaults.default_manifest_media_type
+_IMAGE_TYPES = (
+    _MANIFEST_TYPE,
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+)
+_ACCEPT_IMAGES = {"Accept": ", ".join(_IMAGE_TYPES)}
 _TIMEOUT_SECONDS = (60, 600)
 """For sending, and for the response. A registry may copy a large blob before it responds."""
 _RETRIES = urllib3.Retry(
@@ -119,6 +126,19 @@ class Repository:
             self._request("PUT", tagged, {"Content-Type": _MANIFEST_TYPE}, manifest)
         return f"{self._uri}@sha256:{digest}/{bundle.files[0].name}"
 
+    def find_image(self, tag: str) -> str | None:
+        """Return the digest of the container image with a tag, or None if there is none."""
+        if not self._request("HEAD", f"manifests/{tag}", _ACCEPT_IMAGES).ok:
+            return None
+        manifest = self._request("GET", f"manifests/{tag}", _ACCEPT_IMAGES)
+        return f"sha256:{hashlib.sha256(manifest.content).hexdigest()}"
+
+    def tag_image(self, digest: str, tag: str) -> None:
+        """Add a tag to a container image."""
+        manifest = self._request("GET", f"manifests/{digest}", _ACCEPT_IMAGES)
+        media_type = manifest.headers.get("Content-Type", _MANIFEST_TYPE)
+        self._request("PUT", f"manifests/{tag}", {"Content-Type": media_type}, manifest.content)
+
     def _store_blob(self, digest: str, body: bytes | _FileBody) -> None:
         if self._request("HEAD", f"blobs/{digest}", {}).ok:
             return
@@ -152,6 +172,8 @@ class Repository:
             # A web server or a login page returns 200 for any path, which does not show that a file is stored.
             is_page = response.headers.get("Content-Type", "").startswith("text/html")
             is_expected = response.status_code == HTTPStatus.NOT_FOUND or (response.ok and not is_page)
+        elif method == "GET":
+            is_expected = response.status_code == HTTPStatus.OK
         else:
             is_expected = response.status_code in (HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
         if is_expected:

@@ -108,6 +108,10 @@ class ModelSource(Schema):
         min_length=1,
         max_length=pins.MAX_PINS,
     )
+    require_versions: bool | None = optional(
+        "In `model`, reject installed versions that are incompatible with those of training, instead of warning. "
+        "`ensemblectl push` sets it."
+    )
 
     @property
     def identity(self) -> tuple[str | None, str | None, Truncation | None]:

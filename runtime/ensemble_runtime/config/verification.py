@@ -23,7 +23,15 @@ SAMPLES_KEY = "spec.verification"
 # The digests cover all fields but these, so that a field that is added later counts unless it is listed here.
 _EXECUTION_FIELDS = {"weight", "shadow", "precision", "calibration", "partition", "engines", "rows_interact", "dropout"}
 _MEMBER_SETTINGS = Member.model_fields.keys() - _EXECUTION_FIELDS - {"name", "model", "prepare", "predictions"}
-_IGNORED_SOURCE_FIELDS = {"uri", "sha256", "secret_name", "allow_pickle", "allow_code", "trained_with"}
+_IGNORED_SOURCE_FIELDS = {
+    "uri",
+    "sha256",
+    "secret_name",
+    "allow_pickle",
+    "allow_code",
+    "trained_with",
+    "require_versions",
+}
 _IGNORED_TENSOR_FIELDS = {"rule", "examples", "max_length", "max_bytes"}
 
 

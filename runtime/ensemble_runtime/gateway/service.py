@@ -58,6 +58,8 @@ class InferenceService:
         self.refresh_version: Callable[[], None] | None = None
         """Switches to the current version; set if the runtime watches an update file."""
         self.read_update_state: Callable[[], UpdateState | None] = lambda: None
+        self.list_version_mismatches: Callable[[], list[str]] = list
+        """Describes the served models that were trained with other library versions."""
         self.sample_inputs: Callable[[Any], None] | None = None
         """Receives the lease of each request before it is submitted, while an analysis needs rows."""
         self.max_body = config.serving.max_body_mib << 20

@@ -13,6 +13,10 @@ from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.gateway_tables import SharedCounters
 from ensemble_runtime.shm.versions import Versions
+from ensemble_runtime.supervise.training_versions import (
+    list_mismatches,
+    list_model_sources,
+)
 
 if TYPE_CHECKING:
     from ensemble_runtime.dispatch.stage.pipeline import TransformStage
@@ -39,6 +43,7 @@ class VersionWatcher:
     def attach(self, service: InferenceService) -> None:
         """Keep a service on the current version, if the runtime watches an update file."""
         self._service = service
+        service.list_version_mismatches = self._list_version_mismatches
         if self._stage is not None:
             self._stage.on_capacity = service.queue.admit
             self._stage.before_submit = self._sample_inputs
@@ -58,6 +63,10 @@ class VersionWatcher:
         self.refresh()
         state, key = self._versions.state, self._versions.analysis_key
         return state.model_copy(update={"analysis": self._arena.analysis.read(key)}) if state and key else state
+
+    def _list_version_mismatches(self) -> list[str]:
+        current = self._versions.current
+        return list_mismatches(list_model_sources(current.config), current.models)
 
     def _switch(self, versions: Versions) -> None:
         if versions.current.number != self._versions.current.number:

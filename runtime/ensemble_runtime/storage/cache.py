@@ -70,6 +70,8 @@ class FetchedModel:
     """The member's preprocessing model."""
     modules: tuple[str, ...] = ()
     """The Python files beside a local model that the digest covers."""
+    trained_with: tuple[str, ...] = ()
+    """The versions that the file records, once the supervisor has read them."""
 
     def without_lease(self) -> FetchedModel:
         """Return a copy for another process, while this process keeps the lease."""

@@ -50,6 +50,12 @@ from ensemble_runtime.supervise.processes import (
     run_child,
     startup_error,
 )
+from ensemble_runtime.supervise.training_versions import (
+    add_file_versions,
+    check_required_versions,
+    list_mismatches,
+    list_model_sources,
+)
 from ensemble_runtime.supervise.transform_workers import (
     choose_min_backoff,
     find_hung_transform_workers,
@@ -57,8 +63,7 @@ from ensemble_runtime.supervise.transform_workers import (
 )
 from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
 from ensemble_runtime.util.process import adopt_orphans
-from ensemble_runtime.versions.files import read_model_versions
-from ensemble_runtime.versions.installed import REMEDY, REPORTED_VARIABLE, describe_mismatch
+from ensemble_runtime.versions.installed import REMEDY, REPORTED_VARIABLE
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.process import run_remote
 from ensemble_runtime.workers.remote.wire import read_authorization
@@ -86,25 +91,22 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
         models[SAMPLES_KEY] = fetch_samples(config.verification, cache)
     for key, source in list_transform_files(config.transforms).items():
         models[key] = fetch(source, cache)
-    _warn_about_versions(config, models)
+    _check_versions(config, models)
     return models
 
 
-def _warn_about_versions(config: RuntimeConfig, models: dict[str, FetchedModel]) -> None:
-    """Log one warning for each unsupported difference from the versions of training."""
-    sources = {member.name: member.model for member in config.members} | {COMBINATION_MODEL: config.combination.model}
-    members_by_mismatch: dict[str, list[str]] = {}
-    for name, source in sources.items():
-        if source is None or name not in models:
-            continue
+def _check_versions(config: RuntimeConfig, models: dict[str, FetchedModel]) -> None:
+    """Add the versions of training to `models`, and reject or log each unsupported difference."""
+    unreported = {}
+    for name, source in list_model_sources(config).items():
         is_known_to_parent = source.trained_with is not None or source.uri.startswith("file://")
-        if REPORTED_VARIABLE in os.environ and is_known_to_parent:
-            continue
-        mismatch = describe_mismatch(read_model_versions(source.trained_with, models[name].path))
-        if mismatch is not None:
-            members_by_mismatch.setdefault(mismatch, []).append(name)
-    for mismatch, names in members_by_mismatch.items():
-        logger.warning("%s: %s, so the predictions may be wrong; %s", ", ".join(names), mismatch, REMEDY)
+        is_reported = REPORTED_VARIABLE in os.environ and is_known_to_parent
+        if name in models and (source.require_versions or not is_reported):
+            models[name] = add_file_versions(models[name])
+            unreported[name] = source
+    check_required_versions(config, models)
+    for mismatch in list_mismatches(unreported, models):
+        logger.warning("%s, so the predictions may be wrong; %s", mismatch, REMEDY)
 
 
 def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path | None = None) -> int:

@@ -42,6 +42,10 @@ from ensemble_runtime.storage.cache import (
     with_lease,
 )
 from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
+from ensemble_runtime.supervise.training_versions import (
+    add_file_versions,
+    check_required_versions,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -130,7 +134,7 @@ class _Download:
         def main() -> int:
             close_sockets()
             try:
-                models = {member.name: fetch_member(member, cache) for member in members}
+                models = {member.name: add_file_versions(fetch_member(member, cache)) for member in members}
                 if samples is not None:
                     models[SAMPLES_KEY] = fetch_samples(samples, cache)
                 writer.send({name: model.without_lease() for name, model in models.items()})
@@ -342,6 +346,7 @@ class Updater:
         """Make a version pending, so that the prediction processes load its models."""
         current, geometry, expanded = self._versions.current, self._arena.geometry, expand_config(config)
         models = {**current.models, **_unleased(attempt.models)}
+        check_required_versions(config, models)
         cells = {index: cell for index, cell in enumerate(expanded.cells) if cell.member in attempt.loads}
         on_cpu = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
         needed = _LOAD_FACTOR * sum(models[cell.member].size for cell in cells.values() if cell.device in on_cpu)

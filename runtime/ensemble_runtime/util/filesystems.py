@@ -16,7 +16,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.installation import suggest_extras
 
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "abfss")
-_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
+STORE_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
 
 
 class StorageError(EnsembleError):
@@ -52,10 +52,10 @@ def resolve_filesystem(uri: str, expected: str = "a path", **options: bool) -> t
     try:
         filesystem, path = fsspec.core.url_to_fs(uri, **options)
     except ImportError as error:
-        hint = suggest_extras(_EXTRAS[scheme]) if scheme in _EXTRAS else str(error)
+        hint = suggest_extras(STORE_EXTRAS[scheme]) if scheme in STORE_EXTRAS else str(error)
         raise StorageError(f"{redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}") from error
     except ValueError as error:
-        if _EXTRAS.get(scheme) == "azure":  # its message may quote the connection string
+        if STORE_EXTRAS.get(scheme) == "azure":  # its message may quote the connection string
             raise StorageError(
                 f"{redact_uri(uri)}: the Azure settings are missing or invalid; set "
                 "AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME and its credentials"

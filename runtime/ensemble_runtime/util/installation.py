@@ -20,6 +20,8 @@ _IMAGE_PREFIX = "/opt/ensembles"
 """The virtual environment of the container images, which has no pip."""
 _IMAGE_VARIANTS = {"gpu-cuda12": "cuda12", "gpu": "full", "torch": "full", "torch-extras": "full", "runtime": "onnx"}
 """The runtime image for each extra that cannot be added to another image, in order of precedence."""
+_PUSHED_EXTRAS = {"autogluon", "gcs", "nnunet"}
+"""The extras that `ensemblectl push` adds to an image by itself."""
 _REQUIREMENT_OF_EXTRA = re.compile(r"""(?P<requirement>.+?)\s*(?:;| and)\s*extra == ["'](?P<extra>[\w-]+)["']""")
 
 
@@ -29,7 +31,7 @@ def suggest_extras(*extras: str, replacing: Sequence[str] = ()) -> str:
     Args:
         replacing: Packages to uninstall first, because they conflict with those of the extras.
     """
-    if _is_image():
+    if is_image():
         return _suggest_image(extras)
     arguments = _locate_source(extras) or list_requirements(extras)
     install = _format_pip_command("install", arguments)
@@ -41,13 +43,13 @@ def suggest_extras(*extras: str, replacing: Sequence[str] = ()) -> str:
 
 def suggest_packages(*requirements: str) -> str:
     """Return the remedy for missing third-party packages, such as `pandas` or `torch<2.16`."""
-    if _is_image():
-        command = shlex.join(["pip", "install", "--target", "/packages", *requirements])
-        return f"derive an image with `{command}`, as in docs/how-to/python-members.md"
+    if is_image():
+        return f"pin {' and '.join(requirements)} in `model.trainedWith`, and run `ensemblectl push --build-image`"
     return _format_pip_command("install", requirements)
 
 
-def _is_image() -> bool:
+def is_image() -> bool:
+    """Return whether this interpreter is that of a runtime image."""
     return sys.prefix == _IMAGE_PREFIX and find_spec("pip") is None
 
 
@@ -55,6 +57,8 @@ def _suggest_image(extras: Sequence[str]) -> str:
     for extra, variant in _IMAGE_VARIANTS.items():
         if extra in extras:
             return f"use the runtime image '{variant}'"
+    if _PUSHED_EXTRAS.issuperset(extras):
+        return "build an image with `ensemblectl push --build-image`"
     arguments = f"--build-arg BASE=THIS_IMAGE --build-arg EXTRAS={','.join(extras)}"
     return f"derive an image in a clone: docker build -f runtime/extras.Dockerfile {arguments} -t NEW_IMAGE ."
 

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import cache
 from importlib import metadata
 
+from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.versions.pins import (
     PYTHON,
     SCIKIT_LEARN,
@@ -20,7 +21,8 @@ from ensemble_runtime.versions.pins import (
     to_versions,
 )
 
-REMEDY = "pass --training-env to ensemblectl, or install the versions of training"
+IMAGE_REMEDY = "build an image with the versions of training: ensemblectl push --build-image"
+REMEDY = IMAGE_REMEDY if is_image() else "pass --training-env to ensemblectl, or install the versions of training"
 REPORTED_VARIABLE = "ENSEMBLES_VERSIONS_REPORTED"
 """Set for a runtime whose parent has warned about the members that are local or have `trainedWith`."""
 
@@ -41,11 +43,14 @@ def read_installed_versions() -> dict[str, str]:
     return versions
 
 
-def describe_mismatch(pins: Pins, installed: Mapping[str, str] | None = None) -> str | None:
+def describe_mismatch(
+    pins: Pins, installed: Mapping[str, str] | None = None, place: str = "this environment"
+) -> str | None:
     """Name both versions of each library that does not support the difference. Return None if there is none.
 
     Args:
         installed: The versions by name; by default, those of this interpreter.
+        place: What has these versions.
     """
     trained = []
     running = []
@@ -56,7 +61,7 @@ def describe_mismatch(pins: Pins, installed: Mapping[str, str] | None = None) ->
             running.append(f"{name} {current}" if current else f"no {name}")
     if not trained:
         return None
-    return f"trained with {' and '.join(trained)}, but this environment has {' and '.join(running)}"
+    return f"trained with {' and '.join(trained)}, but {place} has {' and '.join(running)}"
 
 
 def explain_load_error(message: str, pins: Pins) -> str:

@@ -7,6 +7,7 @@ import hashlib
 import http.client
 import json
 import os
+import pickle
 import signal
 import threading
 import urllib.request
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,8 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.supervise.supervisor import fetch_models
 from support.gpu.stub_libraries import UUID, environment
 from support.sample_transforms import declare
 from support.suspension import HOUR_MS, suspended
@@ -470,3 +474,21 @@ def test_torch_member_serves_while_another_is_exported_in_its_process(ensemble: 
     assert any(
         '"m0"' in labels and "onnxruntime" in labels for labels in ensemble.server.metric("ensemble_cell_engine")
     )
+
+
+def test_other_library_versions_are_reported_or_rejected(ensemble: Ensemble) -> None:
+    old = ensemble.onnx(0) | {"trainedWith": ["scikit-learn==1.0.2"]}
+    ensemble.configure(lambda index: ensemble.onnx(index) | {"requireVersions": True} if index else old)
+    ensemble.start()
+    with urllib.request.urlopen(f"http://{ensemble.address}/v2/models/stats") as response:
+        (mismatch,) = json.load(response)["model_stats"][0]["version_mismatches"]
+    assert mismatch.startswith("m0: ") and "1.0.2" in mismatch and metadata.version("scikit-learn") in mismatch
+
+    retrained = ensemble.folder / "retrained"  # it is rejected before it is loaded
+    retrained.write_bytes(pickle.dumps({"_sklearn_version": "1.1.3"}))
+    strict = ensemble.define("b", m1={"model": pin(retrained, format="ONNX", requireVersions=True)})
+    ensemble.write("b")
+    rejection = "m1: trained with scikit-learn 1.1.3"
+    assert rejection in ensemble.wait_for(current="a", phase="Failed")["reason"]
+    with pytest.raises(ModelInvalidError, match=rejection):
+        fetch_models(RuntimeConfig(**strict), ensemble.folder / "cache")

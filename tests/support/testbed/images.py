@@ -80,6 +80,23 @@ def provide_derived(image: Image) -> Path:
     return provide((*PROJECT, image), print)[-1]
 
 
+def provide_python_base(name: str, prefix: Path) -> None:
+    """Build a stand-in for Docker Hub's image `python` from the folder of a relocatable interpreter.
+
+    Raises:
+        ImageError: A tool failed.
+    """
+    if _identity(name):
+        return
+    if not _identity(BASE):
+        provide((), print)
+    container = _run("buildah", "from", "--pull-never", BASE).strip()
+    _run("buildah", "copy", container, str(prefix), "/opt/python")
+    search_path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/python/bin"
+    _run("buildah", "config", "--env", search_path, "--env", "SSL_CERT_FILE=/etc/machine.crt", container)
+    _run("buildah", "commit", "--rm", container, name)
+
+
 def provide(images: tuple[Image, ...], say: Callable[[str], None]) -> list[Path]:
     """Build what has changed; the archives that nodes load.
 

@@ -108,6 +108,12 @@ class Node:
         """An image becomes known to the node."""
         self._ctr("images", "import", str(archive))
 
+    def allow_plain_http(self, registry: str) -> None:
+        """Pull from a registry, given as HOST:PORT, without TLS."""
+        folder = self.folder / "registries" / registry
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "hosts.toml").write_text(f'server = "http://{registry}"\n')
+
     def tag(self, image: str, also: str) -> None:
         """An image that the node has is there under another name, too."""
         self._ctr("images", "tag", "--force", image, also)
@@ -381,6 +387,10 @@ stream_server_port = "0"
 
 [plugins."io.containerd.cri.v1.images"]
 snapshotter = "overlayfs"
+use_local_image_pull = true
+
+[plugins."io.containerd.cri.v1.images".registry]
+config_path = "{folder}/registries"
 
 [plugins."io.containerd.cri.v1.images".pinned_images]
 sandbox = "{pause}"

@@ -167,6 +167,21 @@ def test_observed_stage_ratios_replace_the_pods(stages):
     asyncio.run(scenario())
 
 
+def test_version_mismatch_of_serving_pods_is_one_warning_event():
+    async def scenario():
+        cluster = Cluster(ensemble(), node(), profile())
+        reconciler = await started(cluster)
+        await reconciler.cycle()
+        for rate in (1.0, 2.0):
+            reconciler.update_stats("digits", RuntimeStats(rate=rate, version_mismatch="a: trained with 1.5"))
+            await reconciler.cycle()
+        return [body for body in cluster.objects.values() if body.get("reason") == "VersionMismatch"]
+
+    (event,) = asyncio.run(scenario())
+    assert (event["type"], event["count"]) == ("Warning", 1)
+    assert "a: trained with 1.5" in event["message"] and "--build-image" in event["message"]
+
+
 def test_edit_that_first_appears_in_a_status_response_is_reconciled(monkeypatch):
     """The watch event of that edit arrives later. It triggers nothing, because it is older than the cached object."""
     triggers = []

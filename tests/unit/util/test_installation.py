@@ -115,8 +115,9 @@ def test_image(monkeypatch: pytest.MonkeyPatch) -> None:
     prefix = "/opt/ensembles"
     assert f"--without-pip {prefix}" in (ROOT / "runtime" / "Dockerfile").read_text()
     monkeypatch.setattr(sys, "prefix", prefix)
-    assert "-f runtime/extras.Dockerfile" in suggest_extras("gcs")
-    assert "EXTRAS=gcs " in suggest_extras("gcs")
-    assert "pip install --target /packages pandas" in suggest_packages("pandas")
+    assert "-f runtime/extras.Dockerfile" in suggest_extras("tensorrt")
+    assert "EXTRAS=tensorrt " in suggest_extras("tensorrt")
+    assert "--build-image" in suggest_extras("gcs")
+    assert "pandas in `model.trainedWith`" in suggest_packages("pandas")
     assert "'full'" in suggest_extras("torch")
     assert "'cuda12'" in suggest_extras("gpu-cuda12", "torch", replacing=["torch"])

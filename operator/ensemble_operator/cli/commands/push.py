@@ -16,25 +16,29 @@ from rich.filesize import decimal
 from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import documents, spell
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.api.placement import Image
 from ensemble_operator.manifest_file import read_text
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.messages import format_names, note, warn
 from ensemble_operator.publishing.cluster_manifest import format_documents, get_field, remove_local_settings, set_secret
 from ensemble_operator.publishing.destination import parse_destination, upload_bundles
 from ensemble_operator.publishing.files import SAMPLES_FIELD, Bundle, collect_bundles, find_sources
+from ensemble_operator.publishing.images.builder import parse_reference
+from ensemble_operator.publishing.images.selection import ImageOptions, export_context, pin_environment
 from ensemble_runtime.config.base import ObjectName
 
 _MAX_ANNOTATION_BYTES = 2**18
 """Client-side `kubectl apply` copies an object into an annotation, which Kubernetes limits to this size."""
 
 
-def push_ensemble(file: Path, destination: str, *, secret: str | None, dry_run: bool) -> None:
+def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret: str | None, dry_run: bool) -> None:
     """Upload the local files of a manifest, and only then print the manifest for a cluster.
 
     Raises:
         EnsembleError: The manifest does not suit a cluster, a file is missing or has changed, or an upload failed.
     """
     destination = _check_arguments(destination, secret)
+    _check_image_options(images, dry_run=dry_run)
     text, _ = read_text(file)
     manifest = load_manifest(text, folder=str(file.resolve().parent), source=str(file))
     spec = manifest.ensemble.spec
@@ -45,11 +49,16 @@ def push_ensemble(file: Path, destination: str, *, secret: str | None, dry_run: 
     if secret is not None:
         set_secret(document, spec, destination, secret)
     bundles = collect_bundles(spec)
+    if images.build_context is not None:
+        export_context(spec, destination, images, images.build_context)
+        return
     remote_fields = [spell(field) for field, _ in find_sources(spec) if field not in bundles]
     if remote_fields:
         note(f"these files are remote, and stay where they are: {format_names(remote_fields)}")
     if dry_run:
         _list_files(bundles)
+    pin_environment(document, spec, destination, images, dry_run=dry_run)
+    if dry_run:
         return
 
     uris = upload_bundles(bundles.values(), destination)
@@ -69,6 +78,32 @@ def _check_arguments(destination: str, secret: str | None) -> str:
         return parse_destination(destination)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="DESTINATION") from None
+
+
+def _check_image_options(images: ImageOptions, *, dry_run: bool) -> None:
+    modes = (images.image, images.build_image, images.build_context)
+    if sum(mode is not None for mode in modes) > 1:
+        raise typer.BadParameter("pass only one of --image, --build-image and --build-context")
+    if dry_run and images.build_context:
+        raise typer.BadParameter("--build-context uploads nothing; remove --dry-run")
+    if (images.builder or images.platform) and not images.build_image:
+        raise typer.BadParameter("--builder and --platform need --build-image")
+    if (images.base_image or images.variant) and not (images.build_image or images.build_context):
+        raise typer.BadParameter("--base-image and --variant need --build-image or --build-context")
+    _check_references(images)
+
+
+def _check_references(images: ImageOptions) -> None:
+    for option, reference in (("--image", images.image), ("--base-image", images.base_image)):
+        try:
+            TypeAdapter(Image | None).validate_python(reference)
+        except ValidationError:
+            raise typer.BadParameter("expected the name of a container image", param_hint=option) from None
+    if images.build_image is not None:
+        try:
+            parse_reference(images.build_image)
+        except ValueError as error:
+            raise typer.BadParameter(str(error), param_hint="--build-image") from None
 
 
 def _list_files(bundles: Mapping[FieldPath, Bundle]) -> None:

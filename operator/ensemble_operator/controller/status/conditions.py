@@ -153,6 +153,8 @@ class RuntimeStats:
     """The engine fields of `PlacedMember`, by pod and ``MEMBER@DEVICE``."""
     decisions: Mapping[str, str] = field(default_factory=dict)
     """The results of autotuning that new pods may reuse."""
+    version_mismatch: str = ""
+    """Names the served models that were trained with other library versions, and both versions."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.metrics import EnsembleState
 from ensemble_operator.controller.status.conditions import HEALTHY_STATUS, StatusInput, compute_status
 from ensemble_operator.manifests.labels import MANAGER
+from ensemble_runtime.versions.installed import IMAGE_REMEDY
 
 _MAX_MESSAGE_LENGTH = 1024
 
@@ -180,6 +181,9 @@ class StatusReporter:
         self.states[record.uid] = EnsembleState(
             record.namespace, record.name, 0 if is_idle else desired, after["readyReplicas"], statuses
         )
+        if view.observed.version_mismatch:
+            message = f"{view.observed.version_mismatch}, so the predictions may be wrong; {IMAGE_REMEDY}"
+            await self.emit(record, Event("Warning", "VersionMismatch", message))
         if to_canonical_json(after) == written:
             return True
         metadata = {"name": record.name, "namespace": record.namespace, "uid": record.uid}

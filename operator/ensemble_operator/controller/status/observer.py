@@ -40,6 +40,7 @@ _MAX_CONCURRENT = 8
 _INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
 _RATE_DIGITS, _RATE_TOLERANCE = 2, 0.1
 _MAX_NAME_LENGTH = 128
+_MAX_MISMATCH_LENGTH = 800
 
 SILENCE_SECONDS = 30.0
 """The time without a valid response after which a pod counts as unreachable for in-place updates."""
@@ -114,6 +115,7 @@ class PodSample:
     """The engine fields of the status, by ``MEMBER@DEVICE``."""
     decisions: dict[str, str] = field(default_factory=dict)
     """See `RuntimeStats.decisions`."""
+    version_mismatch: str = ""
 
 
 class PodObserver:
@@ -189,6 +191,7 @@ class PodObserver:
             stats = await fetch_pod_json(session, f"{root}/models/{model}/stats")
             engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
             decisions = _read_decisions(stats)
+            mismatch = _read_version_mismatch(stats)
             stats = stats if pod.is_head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
@@ -206,7 +209,7 @@ class PodObserver:
         moment = time.monotonic()
         grown = before is not None and pod.is_head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
-        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines, decisions)
+        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines, decisions, mismatch)
 
 
 def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
@@ -218,7 +221,8 @@ def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> Runtim
     engines = {(sample.pod, cell): names for _, sample in found for cell, names in sample.engines.items() if names}
     drifted = any(sample.drifted for _, sample in found)
     decisions = select_valid_decisions(dict(sorted(entry for _, x in found for entry in x.decisions.items())))
-    return RuntimeStats(uuids, rate, drifted=drifted, engines=engines, decisions=decisions)
+    mismatch = "; ".join(sorted({sample.version_mismatch for _, sample in found} - {""}))[:_MAX_MISMATCH_LENGTH]
+    return RuntimeStats(uuids, rate, drifted=drifted, engines=engines, decisions=decisions, version_mismatch=mismatch)
 
 
 def damp_rate(published: float | None, rate: float | None) -> float | None:
@@ -234,6 +238,11 @@ def _read_decisions(stats: dict[str, Any]) -> dict[str, str]:
         for cell in model.get("cells", ()):
             decisions |= select_valid_decisions(cell.get("decisions"))
     return select_valid_decisions(decisions)
+
+
+def _read_version_mismatch(stats: dict[str, Any]) -> str:
+    mismatches = [text for model in stats["model_stats"] for text in model.get("version_mismatches", ())]
+    return "; ".join(mismatches)[:_MAX_MISMATCH_LENGTH]
 
 
 def _read_engines(cell: dict[str, Any]) -> dict[str, Any]:

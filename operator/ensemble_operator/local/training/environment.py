@@ -23,7 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import ensemble_runtime
-from ensemble_operator.local.training.requirements import OLDEST_VERSIONS, PROJECT, TrainingVersions
+from ensemble_operator.local.training.requirements import OLDEST_VERSIONS, PROJECT, TrainingVersions, parse_name
 from ensemble_operator.messages import note, progress
 from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.errors import EnsembleError
@@ -70,7 +70,7 @@ def provide_training_environment(versions: TrainingVersions) -> Environment:
         read_installed_versions(),
         sys.prefix,
         _list_search_path(),
-        _read_project_files(),
+        read_project_files(),
     ]
     key = hashlib.sha256(json.dumps(identity, sort_keys=True).encode()).hexdigest()[:16]
     folder = get_default_root().absolute().with_name("training-environments") / key
@@ -137,14 +137,14 @@ def _resolve_packages(versions: TrainingVersions, python: str) -> list[str]:
     installed = read_installed_versions()
     extras = _SERVING_EXTRAS if python == installed[PYTHON] else (*_SERVING_EXTRAS, *_OPTIONAL_EXTRAS)
     requirements = [*_list_runtime_requirements(extras, versions), *versions.preferred, *versions.list_limits()]
-    requirements += _format_pins(versions.required, versions)
+    requirements += versions.format_pins(versions.required)
 
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch, "requirements.in")
         source.write_text("\n".join(requirements))
         # uv keeps the versions in an existing output file wherever the requirements allow them.
         output = Path(scratch, "requirements.txt")
-        output.write_text("\n".join(_format_pins(installed | versions.preferred, versions)))
+        output.write_text("\n".join(versions.format_pins(installed | versions.preferred)))
         options = ["--python", sys.executable, "--python-version", python, "--only-binary", ":all:"]
         _run_uv("pip", "compile", str(source), "--output-file", str(output), "--no-emit-package", PROJECT, *options)
         return re.findall(r"^[\w.-]+==\S+", output.read_text(), re.MULTILINE)
@@ -153,20 +153,10 @@ def _resolve_packages(versions: TrainingVersions, python: str) -> list[str]:
 def _list_runtime_requirements(extras: Sequence[str], versions: TrainingVersions) -> list[str]:
     """Return what the runtime needs: the installed packages of these extras, and those for the models' libraries."""
     requirements = [line for line in metadata.requires(PROJECT) or () if "extra ==" not in line]
-    requirements += [line for line in list_requirements(extras) if _parse_name(line) in read_installed_versions()]
+    requirements += [line for line in list_requirements(extras) if parse_name(line) in read_installed_versions()]
     if SCIKIT_LEARN in versions.required or XGBOOST in versions.required:
         requirements += list_requirements(["sklearn"])
-    return [line for line in requirements if _parse_name(line) not in versions.required]
-
-
-def _parse_name(requirement: str) -> str:
-    return normalize_name(re.split(r"[^\w.-]", requirement)[0])
-
-
-def _format_pins(packages: Mapping[str, str], versions: TrainingVersions) -> list[str]:
-    # The build without CUDA is much smaller, and exists from 2.1 on.
-    renamed = {} if versions.is_older(XGBOOST, "2.1") else {XGBOOST: "xgboost-cpu"}
-    return [f"{renamed.get(name, name)}=={version}" for name, version in packages.items() if name != PYTHON]
+    return [line for line in requirements if parse_name(line) not in versions.required]
 
 
 def _list_search_path() -> list[str]:
@@ -174,7 +164,7 @@ def _list_search_path() -> list[str]:
     return [path for path in sys.path[1:] if Path(path).is_absolute() and Path(path).is_dir()]
 
 
-def _read_project_files() -> dict[str, str]:
+def read_project_files() -> dict[str, str]:
     """Return the metadata in which the runtime finds its version and its entry points."""
     project = metadata.distribution(PROJECT)
     return {
@@ -188,7 +178,7 @@ def _link_project(site_packages: Path) -> None:
     (site_packages / ensemble_runtime.__name__).symlink_to(package)
     folder = site_packages / f"{PROJECT}-{ensemble_runtime.__version__}.dist-info"
     folder.mkdir()
-    for name, text in _read_project_files().items():
+    for name, text in read_project_files().items():
         (folder / name).write_text(text, encoding="utf-8")
 
 

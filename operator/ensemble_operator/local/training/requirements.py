@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ensemble_runtime.errors import ModelInvalidError
@@ -11,6 +12,7 @@ from ensemble_runtime.versions.pins import (
     SCIKIT_LEARN,
     XGBOOST,
     Pins,
+    normalize_name,
     parse_release,
     select_required,
     split_pin,
@@ -59,9 +61,20 @@ class TrainingVersions:
         """Return whether a library is required in a version before this one."""
         return name in self.required and parse_release(self.required[name]) < parse_release(version)
 
+    def format_pins(self, packages: Mapping[str, str]) -> list[str]:
+        """Return versions by name as requirements for an installer."""
+        # The build without CUDA is much smaller, and exists from 2.1 on.
+        renamed = {} if self.is_older(XGBOOST, "2.1") else {XGBOOST: "xgboost-cpu"}
+        return [f"{renamed.get(name, name)}=={version}" for name, version in packages.items() if name != PYTHON]
 
-def merge_versions(models: Iterable[TrainedModel]) -> TrainingVersions:
-    """Return the versions of an environment that suits all models.
+
+def parse_name(requirement: str) -> str:
+    """Return the package of a requirement, as pins spell it."""
+    return normalize_name(re.split(r"[^\w.-]", requirement)[0])
+
+
+def merge_versions(models: Iterable[TrainedModel], origin: str = "--training-env") -> TrainingVersions:
+    """Return the versions of an environment that suits all models. Errors start with `origin`.
 
     Raises:
         ModelInvalidError: Two required versions conflict, or one is not supported.
@@ -77,28 +90,28 @@ def merge_versions(models: Iterable[TrainedModel]) -> TrainingVersions:
             if name not in _TRUSTED_PACKAGES and not model.may_run_code:
                 versions.untrusted.add(pin)
             elif pin in required:
-                _require_version(versions, pin, model.name, owners.setdefault(name, model.name))
+                _require_version(versions, pin, model.name, owners.setdefault(name, model.name), origin)
             elif name != PYTHON:
                 # Newer versions read the files of older ones more often than the reverse.
                 versions.preferred[name] = max(version, versions.preferred.get(name, version), key=parse_release)
     return versions
 
 
-def _require_version(versions: TrainingVersions, pin: str, model: str, first_owner: str) -> None:
+def _require_version(versions: TrainingVersions, pin: str, model: str, first_owner: str, origin: str) -> None:
     name, version = split_pin(pin)
     other = versions.required.setdefault(name, version)
     if other != version and first_owner == model:
         raise ModelInvalidError(
-            f"--training-env: `trainedWith` and the file of '{model}' disagree on {name} ({other} and {version}); "
+            f"{origin}: `trainedWith` and the file of '{model}' disagree on {name} ({other} and {version}); "
             "run `ensemblectl init --training-env` on the original files"
         )
     if other != version:
         raise ModelInvalidError(
-            f"--training-env: '{first_owner}' needs {name} {other}, but '{model}' needs {version}, and all members "
+            f"{origin}: '{first_owner}' needs {name} {other}, but '{model}' needs {version}, and all members "
             "share one environment; train them with the same version, or export one of them to ONNX"
         )
     if versions.is_older(name, OLDEST_VERSIONS.get(name, "0")):
         raise ModelInvalidError(
-            f"--training-env: '{model}' needs {name} {version}, expected {OLDEST_VERSIONS[name]} or later; "
+            f"{origin}: '{model}' needs {name} {version}, expected {OLDEST_VERSIONS[name]} or later; "
             "train it with a supported version, or export it to ONNX"
         )

@@ -61,12 +61,14 @@ def list_trained_models(spec: EnsembleSpec, *, fetch: bool = True) -> list[Train
     sources = {member.name: member.model for member in spec.members}
     if spec.combination.model is not None:
         sources[STACKING_MODEL] = spec.combination.model
-    models = []
-    for name, source in sources.items():
-        pins = read_model_versions(source.trained_with, _locate_file(source, fetch=fetch))
-        if pins:
-            models.append(TrainedModel(name, pins, may_run_code=source.allow_pickle or bool(source.allow_code)))
-    return models
+    models = [read_trained_model(name, source, fetch=fetch) for name, source in sources.items()]
+    return [model for model in models if model.pins]
+
+
+def read_trained_model(name: str, source: ModelSource, *, fetch: bool) -> TrainedModel:
+    """Return the versions in a source's `trainedWith` and in its file. See `list_trained_models` for `fetch`."""
+    pins = read_model_versions(source.trained_with, _locate_file(source, fetch=fetch))
+    return TrainedModel(name, pins, may_run_code=source.allow_pickle or bool(source.allow_code))
 
 
 def _locate_file(source: ModelSource, *, fetch: bool) -> Path | None:

@@ -207,6 +207,8 @@ class Endpoints:
         document = metadata.model_statistics(service.config, service.counters, service.pipeline.health())
         if state is not None:
             document["model_stats"][0]["update"] = state.model_dump(mode="json", by_alias=True)
+        if mismatches := service.list_version_mismatches():
+            document["model_stats"][0]["version_mismatches"] = mismatches
         return _json_response(document)
 
     async def index(self, request: web.Request) -> web.Response:

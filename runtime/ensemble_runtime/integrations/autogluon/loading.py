@@ -9,7 +9,8 @@ from typing import Any
 
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.versions import AUTOGLUON, read_versions
-from ensemble_runtime.util.installation import suggest_packages
+from ensemble_runtime.util.installation import is_image, suggest_packages
+from ensemble_runtime.versions.installed import IMAGE_REMEDY
 from ensemble_runtime.versions.pins import PYTHON, to_versions
 
 
@@ -24,7 +25,9 @@ def require_versions(autogluon: str, python: str | None) -> None:
     Raises:
         ModelInvalidError: They are not.
     """
-    remedy = "pass --training-env, or " + suggest_packages(f"autogluon.tabular=={autogluon}")
+    remedy = (
+        IMAGE_REMEDY if is_image() else "pass --training-env, or " + suggest_packages(f"autogluon.tabular=={autogluon}")
+    )
     try:
         installed = metadata.version("autogluon.tabular")
     except metadata.PackageNotFoundError:
@@ -32,9 +35,9 @@ def require_versions(autogluon: str, python: str | None) -> None:
     if installed != autogluon:
         raise ModelInvalidError(f"was trained with AutoGluon {autogluon}, but {installed} is installed; {remedy}")
     if python not in (None, get_python_version()):
+        remedy = IMAGE_REMEDY if is_image() else f"pass --training-env, or use Python {python}"
         raise ModelInvalidError(
-            f"was trained on Python {python}, and AutoGluon does not load it on Python {get_python_version()}; "
-            f"pass --training-env, or use Python {python}"
+            f"was trained on Python {python}, and AutoGluon does not load it on Python {get_python_version()}; {remedy}"
         )
 
 

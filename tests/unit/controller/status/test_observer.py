@@ -122,6 +122,23 @@ def test_engines_are_published(role):
     assert published == [{("one", "a@gpu0"): {"engines": ["reference"], "demotedEngines": ["onnx.stream.eager"]}}]
 
 
+def test_version_mismatches_are_published_once_and_truncated():
+    published = []
+
+    async def scenario():
+        cache = ObjectCache()
+        for name in ("one", "two"):
+            cache.observe(PODS, pod(name))
+        async with Runtime() as runtime:
+            observer = PodObserver(cache, lambda _, seen: published.append(seen.version_mismatch), runtime.port)
+            for mismatches in (["a: old", "b: older"], ["x" * 5000], []):
+                runtime.more = {"version_mismatches": mismatches}
+                await poll(observer, 1, lambda: asyncio.sleep(0))
+
+    asyncio.run(scenario())
+    assert published == ["a: old; b: older", "x" * 800, ""]
+
+
 def test_only_well_formed_decisions_are_published():
     published = []
     valid = {"a" * 64: "trees.cpu.onnxruntime,trees.cpu.bitmask"}

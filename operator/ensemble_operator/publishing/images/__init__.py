@@ -1,0 +1,1 @@
+"""Checks that a runtime image can serve an ensemble, and builds one that can."""
