@@ -152,11 +152,11 @@ def describe_models(request: DescriptionRequest, cache: Path) -> Iterator[Report
         yield described.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 
-def resolve_sources(sources: list[str]) -> Iterator[list[ResolvedModel]]:
+def resolve_sources(sources: list[str], cache: Path) -> Iterator[list[ResolvedModel]]:
     """Yield the models of each source."""
     from ensemble_runtime.tools.sources import resolve_source
 
-    return map(resolve_source, sources)
+    return (resolve_source(source, cache) for source in sources)
 
 
 def list_devices(cores_per_device: int) -> list[Report]:

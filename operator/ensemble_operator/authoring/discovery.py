@@ -13,13 +13,13 @@ from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.authoring.importers.registry import find_importer, reject_saved_ensemble
 from ensemble_operator.authoring.preprocessing.image_graph import is_image_graph
-from ensemble_operator.data.images import natural_key
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.model_files import identify_unsupported
 from ensemble_runtime.tables.saved_objects import may_hold_estimator
+from ensemble_runtime.util.filesystems import is_bucket_uri, natural_key
 
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""
@@ -39,7 +39,7 @@ class ModelFile:
     uri: str | None = None
     is_from_folder: bool = False
     source: str | None = None
-    """A Triton or MLflow model, an OCI artifact or a Hub file, which `resolve_sources` replaces with its files."""
+    """A Triton or MLflow model, or a bucket, OCI or Hub URI, which `resolve_sources` replaces with its files."""
     resolved: ResolvedModel | None = None
     """The facts that such a source declares about this file."""
 
@@ -88,7 +88,8 @@ def _expand_argument(text: str, skipped: SkippedFiles) -> list[ModelFile]:
     if "://" in text:
         address = urlsplit(text)
         path = Path("/", address.hostname or "", unquote(address.path).strip("/"))
-        return [ModelFile(path, text, source=text if address.scheme == "hf" else None)]
+        is_source = address.scheme == "hf" or is_bucket_uri(text)
+        return [ModelFile(path, text, source=text if is_source else None)]
 
     paths = expand_pattern(text)
     if not paths:

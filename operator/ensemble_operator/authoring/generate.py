@@ -20,6 +20,7 @@ from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
 from ensemble_operator.authoring.importers.base import ImportedMembers
+from ensemble_operator.authoring.importers.registry import reject_remote_ensemble
 from ensemble_operator.authoring.imports import Imports, import_ensembles
 from ensemble_operator.authoring.inputs.sample_table import describe_column
 from ensemble_operator.authoring.manifest import MemberEntry, render_manifest, render_spec
@@ -50,6 +51,7 @@ from ensemble_runtime.config.model_description import (
 from ensemble_runtime.config.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.util.filesystems import is_bucket_uri
 from ensemble_runtime.versions.pins import Pins, restore_versions
 
 _GENERIC_FOLDER = re.compile(
@@ -59,7 +61,7 @@ _GENERIC_FOLDER = re.compile(
 
 
 def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
-    """Replace each Triton model, MLflow model, OCI artifact and Hub file with its pinned files, and print its notes.
+    """Replace each Triton or MLflow model, and each bucket, OCI or Hub URI with its files, and print its notes.
 
     Returns:
         The files, and the guesses that the resolution made.
@@ -75,13 +77,20 @@ def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[s
         if file.source is None:
             found.append(file)
             continue
+        reject_remote_ensemble(file.source, [model.name for model in records[file.source] if model.is_optional])
         for model in records[file.source]:
             for line in model.notes:
                 note(line)
             if model.guesses and model.file is None and not file.is_from_folder:
                 raise ModelInvalidError(model.guesses[0])
             guesses += model.guesses
-            if model.file is not None:
+            if (
+                model.file is not None
+                and is_bucket_uri(file.source)
+                and any(model.file == other.uri for other in found)
+            ):
+                note(f"skipped {model.name} (listed twice)")
+            elif model.file is not None:
                 uri = model.file if "://" in model.file else None
                 path = Path("/", model.name) if uri else Path(model.file)
                 found.append(ModelFile(path, uri, file.is_from_folder or model.is_optional, file.source, model))
@@ -388,6 +397,9 @@ def _report_unread_files(model: InspectedModel, hints: Hints, decisions: Decisio
 
 def _find_possible_versions(paths: Sequence[Path]) -> list[Path]:
     """Return files such as `net/1/model.onnx` and `net/2/model.onnx`, which is how model servers store versions."""
+    pushed = [path for path in paths if re.fullmatch(r"[0-9a-f]{64}", path.parent.name)]
+    if len(pushed) > 1:  # the destination of `push` keeps the models of every revision
+        return pushed
     numbered = [path for path in paths if re.fullmatch(r"[1-9]\d*", path.parent.name) and path.stem == "model"]
     counts = Counter(path.parent.parent for path in numbered)
     return [path for path in numbered if counts[path.parent.parent] > 1 and not (path.parent.parent / "0").exists()]

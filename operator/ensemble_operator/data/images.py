@@ -9,9 +9,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 from ensemble_operator.choices import PixelRange
 from ensemble_operator.client.server import ServedModel
-from ensemble_operator.data.listing import natural_key as natural_key
 from ensemble_operator.data.readers.formats import import_pillow
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.filesystems import natural_key
 from ensemble_runtime.vision.image_files import open_image
 from ensemble_runtime.vision.images import infer_layout
 

@@ -7,7 +7,6 @@ import glob
 import hashlib
 import os
 import posixpath
-import re
 import shutil
 import sys
 import tempfile
@@ -20,7 +19,7 @@ from ensemble_operator.data.readers.formats import import_pillow, is_table_name,
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.tables.parsing import Warn
-from ensemble_runtime.util.filesystems import StorageError, resolve_filesystem, storage_errors
+from ensemble_runtime.util.filesystems import StorageError, natural_key, resolve_filesystem, storage_errors
 
 _IGNORED = ("/", "/_SUCCESS", "/_metadata", "/_common_metadata", "/lost+found")
 _VERSION_KEYS = ("ETag", "etag", "blob_id", "mtime")
@@ -73,11 +72,6 @@ def list_files(
     unique = {file.path: file for _, files in listed for file in files}.values()
     named = (replace(file, name=file.name or "/".join(file.path.split("/")[common:])) for file in unique)
     return sorted(named, key=lambda file: (natural_key(file.name), file.name))
-
-
-def natural_key(path: Path | str) -> list[tuple[int, str]]:
-    """Return a sort key that puts 2 before 10."""
-    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
 
 
 def _to_file(filesystem: Any, info: Mapping[str, Any], path: str, name: str = "") -> DataFile:

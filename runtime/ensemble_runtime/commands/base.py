@@ -54,12 +54,8 @@ class Command(Generic[Request, Result]):
 
 
 _USER_CACHE = os.path.expanduser("~/.cache")  # noqa: PTH111 - Path raises if a pod's user has no home
-CACHE = Option(
-    "--cache",
-    type=Path,
-    default=Path(os.environ.get("XDG_CACHE_HOME") or _USER_CACHE, "ensembles", "models"),
-    help="folder for fetched models",
-)
+DEFAULT_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or _USER_CACHE, "ensembles", "models")
+CACHE = Option("--cache", type=Path, default=DEFAULT_CACHE, help="folder for fetched models")
 
 
 def parse_request(schema: type[Document], content: bytes | Mapping[str, object], source: str = "options") -> Document:

@@ -65,8 +65,8 @@ DESCRIBE = Command(
     DescriptionRequest, DescribedModel, (CACHE,),
 )
 RESOLVE = Command(
-    "resolve", "find the files of Triton, MLflow and OCI models", "ensemble_runtime.handlers:resolve_sources",
-    NoneType, list[ResolvedModel], (Option("sources", metavar="SOURCE", nargs="+"),),
+    "resolve", "find the models in buckets and registries", "ensemble_runtime.handlers:resolve_sources",
+    NoneType, list[ResolvedModel], (Option("sources", metavar="SOURCE", nargs="+"), CACHE),
 )
 UNPACK = Command(
     "unpack", "write a saved ensemble's members to files", "ensemble_runtime.tools.unpacking:unpack_ensemble",

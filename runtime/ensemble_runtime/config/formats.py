@@ -174,13 +174,23 @@ def model_suffixes() -> tuple[str, ...]:
     return tuple(dict.fromkeys(suffix for name in names for suffix in format_info(name).suffixes))
 
 
+MAGIC_BYTES = 256
+"""The length of the header in which a format's magic is searched."""
+
+
+def is_model_header(header: bytes) -> bool:
+    """Return whether the first bytes of a file are the magic of an installed format."""
+    patterns = (format_info(name).magic for name in installed_formats())
+    return any(pattern is not None and re.match(pattern, header) for pattern in patterns)
+
+
 def has_magic(path: Path, name: str) -> bool:
     """Return whether a file starts with the magic of a format. An unreadable file does not."""
     if (magic := format_info(name).magic) is None:
         return False
     try:
         with path.open("rb") as file:
-            return re.match(magic, file.read(256)) is not None
+            return re.match(magic, file.read(MAGIC_BYTES)) is not None
     except OSError:
         return False
 

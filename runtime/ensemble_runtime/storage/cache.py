@@ -15,6 +15,7 @@ import fcntl
 import hashlib
 import logging
 import os
+import posixpath
 import shutil
 import stat
 import tempfile
@@ -28,6 +29,7 @@ from typing import IO
 
 from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.transforms.spec import FILE_FORMAT
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
 from ensemble_runtime.storage.external_data import (
@@ -35,7 +37,7 @@ from ensemble_runtime.storage.external_data import (
     external_data_files,
     list_model_files,
 )
-from ensemble_runtime.storage.oci import Artifact
+from ensemble_runtime.storage.oci import Artifact, FileConsumer
 from ensemble_runtime.util.filesystems import file_stamp
 
 _PARTIAL_PREFIX = "fetch-"
@@ -52,6 +54,8 @@ MAX_MODEL_BYTES = 256 * 2**30
 FETCH_SECONDS = 6 * 3600.0
 """The timeout of a whole download."""
 _BLOCK = 2**20
+_Download = Callable[[FileConsumer], None]
+"""Opens a remote file, and passes it to a function."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,8 +248,10 @@ def _local_path(uri: urllib.parse.SplitResult) -> Path:
     return Path(urllib.parse.unquote(host + uri.path)).absolute()
 
 
-def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
-    """Download a model into the cache. Its name is known only after the last byte."""
+def _download_to_cache(
+    source: ModelSource, cache: Path, progress: Progress | None, max_bytes: int, download: _Download | None = None
+) -> FetchedModel:
+    """Download a model into the cache, by default from its URI. Its name is known only after the last byte."""
     hasher = _Hasher(redact_uri(source.uri), progress, max_bytes)
     try:
         cache.mkdir(parents=True, exist_ok=True)
@@ -254,11 +260,12 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
             external = _external_data_path(path)
             try:
                 fcntl.flock(partial, fcntl.LOCK_SH)
-                _download(source.uri, partial, hasher)
+                _save(download or _prepare_download(source.uri, cache, progress), partial, hasher)
                 for name in _list_external_data(source, path, hasher):
                     (external / name).parent.mkdir(parents=True, exist_ok=True)
                     with (external / name).open("wb") as file:
-                        _download(sibling_uri(source.uri, name), file, hasher)
+                        uri = sibling_uri(source.uri, posixpath.normpath(name))  # a store does not resolve ./NAME
+                        _save(_prepare_download(uri, cache, progress), file, hasher)
                 _check_digest(source, hasher)
                 entry = _entry_path(cache, hasher.digest)
                 entry.parent.mkdir(parents=True, exist_ok=True)
@@ -278,12 +285,34 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
     return FetchedModel(entry, hasher.digest, hasher.size, lease_file)
 
 
-def _download(uri: str, target: IO[bytes], hasher: _Hasher) -> None:
+def open_artifact(uri: str, cache: Path, progress: Progress | None = None) -> Artifact:
+    """Return an OCI artifact whose archives are cached, leased and evicted as models are."""
+
+    def open_archive(digest: str, download: _Download) -> IO[bytes]:
+        archive = _open_verified(_entry_path(cache, digest), digest, ())
+        if archive is None:
+            source = ModelSource(uri=uri, format=FILE_FORMAT, sha256=digest)
+            archive = _download_to_cache(source, cache, progress, MAX_MODEL_BYTES, download)
+        assert archive.lease is not None
+        archive.lease.seek(0)
+        return archive.lease
+
+    return Artifact(uri, open_archive)
+
+
+def _prepare_download(uri: str, cache: Path, progress: Progress | None) -> _Download:
     if uri.startswith("oci://"):
-        Artifact(uri).read_file(lambda remote, total: hasher.copy(remote, target, total))
-    else:
+        return open_artifact(uri, cache, progress).read_file
+
+    def download(consume: FileConsumer) -> None:
         with open_remote(uri) as (remote, total):
-            hasher.copy(remote, target, total)
+            consume(remote, total)
+
+    return download
+
+
+def _save(download: _Download, target: IO[bytes], hasher: _Hasher) -> None:
+    download(lambda remote, total: hasher.copy(remote, target, total))
     target.flush()
     os.fsync(target.fileno())
 

@@ -19,6 +19,8 @@ EXTERNAL_DATA_SUFFIX = ".files"
 """Suffix of the folder that holds a cache entry's external data."""
 _MAX_FILES = 4096
 _MIN_REMEMBERED_BYTES = 2**25
+_WINDOW_BYTES = 2**24
+"""A search maps this much at a time, because mapped pages count as resident memory."""
 _LOCATION_MARKER = b"\x0a\x08location\x12"
 """The bytes that start an external data reference in a serialized model."""
 
@@ -55,10 +57,13 @@ def identify_content(path: Path) -> Hashable:
 @lru_cache(maxsize=256)
 def _find_bytes(path: Path, _content: Hashable, marker: bytes) -> bool:
     with path.open("rb") as file:
-        if file.seek(0, 2) == 0:
-            return False
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            return content.find(marker) >= 0
+        size = file.seek(0, 2)
+        for offset in range(0, size, _WINDOW_BYTES):
+            length = min(_WINDOW_BYTES + len(marker), size - offset)
+            with mmap.mmap(file.fileno(), length, access=mmap.ACCESS_READ, offset=offset) as window:
+                if window.find(marker) >= 0:
+                    return True
+    return False
 
 
 def external_data_files(path: Path) -> tuple[str, ...]:

@@ -13,10 +13,12 @@ import re
 import urllib.parse
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from http import HTTPStatus
 from pathlib import PurePosixPath
-from typing import Any
+from typing import IO, Any
 
+from ensemble_runtime.config.formats import MAGIC_BYTES
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.storage.archives import ArchivedFile, read_archive
 from ensemble_runtime.storage.download import HttpFile, HttpStatusError, Readable, open_http, read_document, redact_uri
@@ -41,9 +43,13 @@ _NAME_ANNOTATIONS = ("org.opencontainers.image.title", "org.cncf.model.filepath"
 _MODEL_ARCHIVE = re.compile(r"application/vnd\.(kitops\.modelkit|cncf\.model)\.(?P<role>[\w.]+)\.v1\.tar(\+\w+)?")
 _UNUSED_ROLES = ("dataset", "doc", "docs")
 _PACKED_FOLDER = "io.deis.oras.content.unpack"
-_BLOCK = 2**20
-_ARCHIVE_LISTINGS: dict[str, list[str]] = {}
-"""The files of the archives that this process has read, by digest. Listing an archive downloads all of it."""
+_ARCHIVE_LISTINGS: dict[str, dict[str, bytes]] = {}
+"""The names and first bytes of the files in the archives that this process has listed, by digest."""
+
+FileConsumer = Callable[[Readable, int | None], None]
+"""Gets a file and its size, if that is known."""
+BlobCache = Callable[[str, Callable[[FileConsumer], None]], IO[bytes]]
+"""Opens the verified local copy of the blob with a SHA-256 digest. It calls the function to download a missing one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +75,8 @@ class Layer:
 class Artifact:
     """The manifest of an artifact, and a session with its registry."""
 
-    def __init__(self, uri: str) -> None:
-        """Download the manifest.
+    def __init__(self, uri: str, open_cached: BlobCache) -> None:
+        """Download the manifest. Archives are read through `open_cached`, so that each is downloaded once.
 
         Raises:
             ModelUnavailableError: The URI or the manifest is invalid, or the registry rejects the request.
@@ -78,6 +84,7 @@ class Artifact:
             OSError: A network error.
         """
         self._where = redact_uri(uri)
+        self._open_cached = open_cached
         if (parts := _URI.fullmatch(uri)) is None:
             raise self._error("expected oci://HOST/REPOSITORY:TAG/FILE or oci://HOST/REPOSITORY@sha256:DIGEST/FILE")
         self._host, repository = resolve_host(parts["host"]), parts["repository"]
@@ -117,10 +124,20 @@ class Artifact:
             if layer.archive_type is None:
                 names.append(layer.name)
             else:
-                names += [file.name for file in self._read_archive(layer)]
+                names += self._list_archive(layer)
         return names
 
-    def read_file(self, consume: Callable[[Readable, int], None]) -> None:
+    def read_header(self, name: str) -> bytes:
+        """Return the unverified first bytes of one of `list_files`, by which its format is recognized."""
+        for layer in self.layers:
+            if layer.archive_type is None and layer.name == name:
+                with self._open(f"blobs/{layer.digest}") as blob:
+                    return blob.read(MAGIC_BYTES)
+            if layer.may_hold(name):
+                return self._list_archive(layer)[name]
+        return b""
+
+    def read_file(self, consume: FileConsumer) -> None:
         """Pass the file that the URI names, or the only one, and its size to `consume`.
 
         Its content is verified only once this method has returned.
@@ -136,35 +153,32 @@ class Artifact:
         if len(plain) > 1:
             raise self._selection_error()
         if plain:
-            with self._open(f"blobs/{plain[0].digest}") as blob:
-                consume(_VerifiedReader(blob, plain[0], self._where), plain[0].size)
+            self._read_blob(plain[0], consume)
             return
         # Metadata is usually in small layers, so this order rarely downloads the weights to find it.
         for layer in sorted(self.layers, key=lambda layer: layer.size):
-            if layer.may_hold(names[0]) and self._read_archived_file(layer, names[0], consume):
+            if layer.may_hold(names[0]) and names[0] in self._list_archive(layer):
+                with contextlib.closing(self._read_archive(layer)) as files:
+                    file = next(file for file in files if file.name == names[0])
+                    consume(file, file.size)
                 return
         raise self._selection_error() from FileNotFoundError()
 
-    def _read_archived_file(self, layer: Layer, name: str, consume: Callable[[Readable, int], None]) -> bool:
-        """Pass a file of an archive to `consume`, and return whether it exists."""
-        with contextlib.closing(self._read_archive(layer)) as files:
-            for file in files:  # to the end, where the digest is verified
-                if file.name == name:
-                    consume(file, file.size)
-        return name in _ARCHIVE_LISTINGS[layer.digest]
+    def _read_blob(self, layer: Layer, consume: FileConsumer) -> None:
+        with self._open(f"blobs/{layer.digest}") as blob:
+            consume(_VerifiedReader(blob, layer, self._where), layer.size)
+
+    def _list_archive(self, layer: Layer) -> dict[str, bytes]:
+        """Check a whole archive against the limits, and return the first bytes of each of its files."""
+        if layer.digest not in _ARCHIVE_LISTINGS:
+            _ARCHIVE_LISTINGS[layer.digest] = {file.name: file.read(MAGIC_BYTES) for file in self._read_archive(layer)}
+        return _ARCHIVE_LISTINGS[layer.digest]
 
     def _read_archive(self, layer: Layer) -> Generator[ArchivedFile, None, None]:
-        """Yield the files of an archive while it downloads, and then verify its digest."""
         if str(layer.archive_type).endswith("+zstd"):
             raise self._error("a layer is compressed with zstd; pack it with gzip or without compression")
-        names = []
-        with self._open(f"blobs/{layer.digest}") as blob:
-            content = _VerifiedReader(blob, layer, self._where)
-            for file in read_archive(content, layer.size, self._where, is_gzip="gzip" in str(layer.archive_type)):
-                names.append(file.name)
-                yield file
-            content.verify_rest()
-        _ARCHIVE_LISTINGS[layer.digest] = names
+        with self._open_cached(layer.digest.removeprefix("sha256:"), partial(self._read_blob, layer)) as archive:
+            yield from read_archive(archive, layer.size, self._where, is_gzip="gzip" in str(layer.archive_type))
 
     def _selection_error(self) -> ModelUnavailableError:
         names = [name for layer in self.layers for name in _ARCHIVE_LISTINGS.get(layer.digest, [layer.name])]
@@ -253,10 +267,3 @@ class _VerifiedReader:
                 f"model {self._where}: the layer does not match its digest {self._layer.digest}; push it again"
             )
         return block
-
-    def verify_rest(self) -> None:
-        """Read to the end of the layer, and reject it if it is damaged or too short."""
-        while self.read(_BLOCK):
-            pass
-        if self._left:
-            raise ModelUnavailableError(f"model {self._where}: the download was truncated; try again")

@@ -54,6 +54,11 @@ def identify_saved_object(path: Path) -> SavedObject | None:
     return _identify_pickle(start, path.parent) if _PICKLE.match(start) else None
 
 
+def is_pickle_header(header: bytes) -> bool:
+    """Return whether a file's first bytes are those of an uncompressed pickle."""
+    return _PICKLE.match(header) is not None
+
+
 def may_hold_estimator(path: Path) -> bool:
     """Return whether a file is a pickle or a skops file that the format SKLearn should try to load."""
     saved = identify_saved_object(path)

@@ -1,4 +1,4 @@
-"""Finds the model files in OCI artifacts, MLflow models and Triton repositories, for `ensemblectl init`.
+"""Finds the model files in buckets, OCI artifacts, MLflow models and Triton repositories, for `ensemblectl init`.
 
 Registered models are resolved through MLflow's REST API, so MLflow itself is not needed.
 """
@@ -9,16 +9,19 @@ import contextlib
 import json
 import re
 import reprlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Any
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlsplit
 
+from ensemble_runtime.commands.base import DEFAULT_CACHE
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.config.formats import model_suffixes
+from ensemble_runtime.config.formats import is_model_header, model_suffixes
 from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.storage.buckets import BucketFolder, list_bucket
+from ensemble_runtime.storage.cache import open_artifact
 from ensemble_runtime.storage.download import (
     HttpStatusError,
     describe_io_error,
@@ -27,10 +30,10 @@ from ensemble_runtime.storage.download import (
     redact_uri,
 )
 from ensemble_runtime.storage.hub import pin_revision
-from ensemble_runtime.storage.oci import Artifact
 from ensemble_runtime.tables.columns import format_names
-from ensemble_runtime.tables.saved_objects import SAVED_OBJECT_SUFFIXES
+from ensemble_runtime.tables.saved_objects import SAVED_OBJECT_SUFFIXES, is_pickle_header
 from ensemble_runtime.tools.mlflow_tracking import locate_model
+from ensemble_runtime.util.filesystems import is_bucket_uri, natural_key
 from ensemble_runtime.versions.pins import (
     MAX_PINS,
     PYTHON,
@@ -42,15 +45,17 @@ from ensemble_runtime.versions.pins import (
 )
 
 
-def resolve_source(source: str) -> list[ResolvedModel]:
-    """Return the models of an OCI, Hub or MLflow URI, or of the folder of an MLflow or Triton model.
+def resolve_source(source: str, cache: Path = DEFAULT_CACHE) -> list[ResolvedModel]:
+    """Return the models of a bucket, OCI, Hub or MLflow URI, or of the folder of an MLflow or Triton model.
 
     Raises:
         EnsembleError: The source is unreadable or invalid.
     """
     try:
         if source.startswith("oci://"):
-            return list(_resolve_artifact(source))
+            return list(_resolve_artifact(source, cache))
+        if is_bucket_uri(source):
+            return _resolve_bucket(source)
         if source.startswith("hf://"):
             return [_resolve_hub_file(source)]
         if source.startswith(("models:/", "runs:/")):
@@ -70,9 +75,9 @@ def _resolve_hub_file(uri: str) -> ResolvedModel:
     return ResolvedModel(file=pinned, name=unquote(uri.removeprefix("hf://")), notes=notes)
 
 
-def _resolve_artifact(uri: str) -> Iterator[ResolvedModel]:
+def _resolve_artifact(uri: str, cache: Path) -> Iterator[ResolvedModel]:
     """Yield the file that the URI names, or else all model files, pinned by the manifest's digest."""
-    artifact = Artifact(uri)
+    artifact = open_artifact(uri, cache)
     repository = artifact.pinned_uri.partition("@")[0].rpartition("/")[2]
     files = artifact.list_files() if artifact.file is None else [artifact.file]
     is_single = len(files) == 1
@@ -80,12 +85,61 @@ def _resolve_artifact(uri: str) -> Iterator[ResolvedModel]:
         name = PurePosixPath(repository, file.lstrip("/"))
         if name.name in METADATA_FILES and not is_single:
             continue
-        if is_single or name.suffix.lower() in (*model_suffixes(), *SAVED_OBJECT_SUFFIXES):
+        if is_single or _may_be_model(file, artifact.read_header):
             pinned = f"{artifact.pinned_uri}/{file}".removesuffix("/")
             notes = (f"{uri}: using {pinned}",)
             yield ResolvedModel(file=pinned, name=str(name), is_optional=not is_single, notes=notes)
         elif not any(file.startswith(other) for other in files if other != file):
             yield ResolvedModel(notes=(f"skipped {file!r} of {uri} (not a supported model file)",))
+
+
+def _may_be_model(file: str, read_header: Callable[[str], bytes]) -> bool:
+    """Return whether a remote file is worth downloading. Suffixes such as .txt and .json do not show that."""
+    if PurePosixPath(file).suffix.lower() in (*model_suffixes(), *SAVED_OBJECT_SUFFIXES):
+        return True
+    header = read_header(file)
+    return is_model_header(header) or is_pickle_header(header)
+
+
+def _resolve_bucket(uri: str) -> list[ResolvedModel]:
+    """Return the file that the URI names, or the models of a folder or a glob in natural order."""
+    folder = list_bucket(uri)
+    if folder is None:
+        return [ResolvedModel(file=uri, name=_name_object(uri))]
+    models = [_resolve_object(folder, file) for file in sorted(folder.sizes, key=natural_key)]
+    if not any(model.file for model in models):
+        raise ModelUnavailableError(
+            f"{redact_uri(uri)}: no model found; expected {', '.join(model_suffixes())} files, "
+            f"got {format_names(list(folder.sizes))}"
+        )
+    return models
+
+
+def _resolve_object(folder: BucketFolder, file: str) -> ResolvedModel:
+    """Return a file of a bucket as a model, as a note that it is skipped, or empty if it is part of another model."""
+    uri = f"{folder.uri}/{file}"
+    path = PurePosixPath(file)
+    if any(part.startswith(".") for part in path.parts):
+        return ResolvedModel(notes=(f"skipped {uri!r} (hidden)",))
+    if path.name == MODEL_FILE:
+        parent = uri.rpartition("/")[0]
+        return resolve_mlflow_folder(parent, parent.rpartition("/")[2])
+
+    is_in_mlflow_model = any(str(parent / MODEL_FILE) in folder.sizes for parent in path.parents)
+    weights = re.fullmatch(r"(?P<model>.+)[._]data[._\d]*", file)
+    is_external_data = weights is not None and weights["model"] in folder.sizes
+    if is_in_mlflow_model or is_external_data or path.name in METADATA_FILES:
+        return ResolvedModel()
+    # As on a disk, a file that a glob matches must be a model, so a damaged fold is an error.
+    is_required = file in folder.matches
+    if is_required or _may_be_model(file, folder.read_header):
+        return ResolvedModel(file=uri, name=_name_object(uri), is_optional=not is_required)
+    return ResolvedModel(notes=(f"skipped {uri!r} (not a supported model file)",))
+
+
+def _name_object(uri: str) -> str:
+    parts = urlsplit(uri)
+    return f"{parts.hostname}{unquote(parts.path)}"
 
 
 MODEL_FILE = "MLmodel"

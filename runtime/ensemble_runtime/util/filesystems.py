@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 import shutil
 import urllib.parse
 import uuid
@@ -28,6 +29,16 @@ class StorageError(EnsembleError):
 def file_stamp(status: os.stat_result) -> tuple[int, ...]:
     """Return metadata that changes whenever a file is written or replaced."""
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def natural_key(path: Path | str) -> list[tuple[int, str]]:
+    """Return a sort key that puts 2 before 10."""
+    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
+
+
+def is_bucket_uri(text: str) -> bool:
+    """Return whether a text is a URI of S3, Google Cloud Storage or Azure Blob Storage."""
+    return text.startswith(tuple(f"{scheme}://" for scheme in BUCKET_SCHEMES))
 
 
 def redact_uri(uri: str) -> str:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.storage import archives, download, oci
-from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.storage.cache import fetch, trim_cache
 from ensemble_runtime.tools.sources import resolve_source
 from support.sources import scripted_server, sha256
 
@@ -83,11 +83,37 @@ def test_files_of_archive_are_fetched_and_listed(tmp_path: Path, media_type: str
     dataset = describe_layer(b"never requested", "application/vnd.kitops.modelkit.dataset.v1.tar")
     with serve_artifact(content, describe_layer(content, media_type, annotations), dataset) as uri:
         assert pull(f"{uri}/nets/a.onnx", tmp_path) == FILES["nets/a.onnx"]
-        models = resolve_source(uri)
+        models = resolve_source(uri, tmp_path)
         assert [model.name for model in models] == ["kit/nets/a.onnx", "kit/nets/b.onnx"]
         assert pull(models[1].file, tmp_path) == b"second"
         with pytest.raises(ModelUnavailableError, match=r"holds 'nets/a\.onnx'"):
             pull(f"{uri}/nets/c.onnx", tmp_path)
+
+
+def test_archive_is_downloaded_once_for_all_files_and_processes(tmp_path: Path) -> None:
+    folds = {f"fold{index}.txt": b"tree\nversion=v4\n%d" % index for index in range(5)}
+    content = pack(*folds.items(), ("notes.txt", b"not a model"))
+    manifest = json.dumps({"layers": [describe_layer(content)]}).encode()
+    downloads = []
+
+    def respond(path: str, _: str | None):
+        if "/manifests/" in path:
+            return 200, {}, manifest
+        downloads.append(path)
+        return 200, {}, content
+
+    with scripted_server(respond) as server:
+        uris = [model.file for model in resolve_source(f"oci://{server.host}/kit:v1", tmp_path) if model.file]
+        for uri, expected in zip(uris, folds.values(), strict=True):
+            oci._ARCHIVE_LISTINGS.clear()  # as in a new process
+            assert pull(uri, tmp_path) == expected
+        assert len(downloads) == 1
+
+        (cached,) = tmp_path.glob(f"sha256/*/{sha256(content)[2:]}")
+        cached.write_bytes(content.replace(b"v4", b"v5"))
+        assert pull(uris[0], tmp_path) == folds["fold0.txt"]
+        assert len(downloads) == 2
+    assert trim_cache(tmp_path, 0) == 0
 
 
 @pytest.mark.parametrize("fault", ["changed", "truncated"])

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import tempfile
 from collections.abc import Sequence
 from functools import cache
 from importlib.util import find_spec
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.importers import lightgbm_cv, scikit_learn
@@ -38,6 +40,26 @@ def reject_saved_ensemble(folder: Path) -> None:
         raise ModelInvalidError(
             f"{folder}: {importer.description}, whose files are only parts of it; pass exactly this folder"
         )
+
+
+def reject_remote_ensemble(source: str, files: Sequence[str]) -> None:
+    """Like `reject_saved_ensemble`, for the files of a bucket or an artifact, of which only the names are known.
+
+    Raises:
+        ModelInvalidError: An importer recognizes a folder of empty files with these names.
+    """
+    paths = [PurePosixPath(file) for file in files]
+    for parent in dict.fromkeys(path.parent for path in paths):
+        with tempfile.TemporaryDirectory() as folder:
+            for name in {path.relative_to(parent).parts[0] for path in paths if parent in path.parents}:
+                with contextlib.suppress(OSError, ValueError):  # not every key is a valid file name
+                    Path(folder, name).touch(exist_ok=False)
+            importer = find_importer(Path(folder))
+        if importer is not None:
+            raise ModelInvalidError(
+                f"{source}: holds {importer.description}, whose files are only parts of it; "
+                "download it, and pass its folder"
+            )
 
 
 def check_requirements(importer: Importer, path: Path, hints: Hints, options: Sequence[str]) -> None:
