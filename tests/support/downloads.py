@@ -49,6 +49,7 @@ SLOW: Providers = {
     "mlflow": third_party.provide_mlflow,
     "xgboost-2": third_party.provide_xgboost_2,
     "azurite": third_party.provide_azurite,
+    "gcs": third_party.provide_gcs,
     "go-client": third_party.provide_go_client,
     "node-client": third_party.provide_node_client,
     "perf-analyzer": third_party.provide_perf_analyzer,

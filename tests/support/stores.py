@@ -22,7 +22,7 @@ import urllib3
 from support.sources import docker_config
 from support.testbed import binaries
 from support.testbed.processes import Program, free_ports
-from support.third_party import provide_azurite
+from support.third_party import provide_azurite, provide_gcs
 
 USER, PASSWORD = "reader", "hidden-value"
 HTPASSWD = "reader:$2b$04$BSkkMx5/SxrggL827Bti2evm4LcXBvZcvdK.B84chv.zB7DTdaKKu"
@@ -59,7 +59,9 @@ def _run_server(command: Sequence[object], folder: Path, host: str, **environmen
             return probe.connect_ex((address, int(port))) == 0
 
     name = Path(str(command[0])).name
-    program = Program(name, list(map(str, command)), folder / f"{name}.log", os.environ | environment)
+    # The registry would read Podman's REGISTRY_AUTH_FILE as one of its own settings.
+    inherited = {key: value for key, value in os.environ.items() if not key.startswith("REGISTRY_")}
+    program = Program(name, list(map(str, command)), folder / f"{name}.log", inherited | environment)
     program.start()
     try:
         program.wait_until(is_listening, "listening")
@@ -139,3 +141,17 @@ def run_azurite(folder: Path) -> Iterator[RunningStore]:
         with BlobServiceClient.from_connection_string(settings) as client:
             client.create_container("models")
         yield RunningStore("az://models", host, {"AZURE_STORAGE_CONNECTION_STRING": settings})
+
+
+@contextmanager
+def run_gcs(folder: Path) -> Iterator[RunningStore]:
+    """Run an emulator of Google Cloud Storage, which checks no credentials."""
+    host = _choose_host(LOOPBACK)
+    command = [provide_gcs() / "gcp-storage-emulator", "start", "--host", LOOPBACK, "--port", host.split(":")[1]]
+    environment = {
+        "STORAGE_EMULATOR_HOST": f"http://{host}",
+        "FSSPEC_GS_TOKEN": "anon",  # gcsfs would otherwise request credentials from the metadata server
+        "GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT": "false",  # and the bucket's type from Google's gRPC API
+    }
+    with _run_server([*command, "--in-memory", "--default-bucket", "models"], folder, host):
+        yield RunningStore("gs://models", host, environment)

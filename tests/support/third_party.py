@@ -39,6 +39,11 @@ def provide_xgboost_2() -> Path:
     return provide_environment("xgboost==2.0.3", "numpy==1.26.4")  # it uses `np.NaN`
 
 
+def provide_gcs() -> Path:
+    """Return the `bin` folder of an environment with gcsfs and an emulator of Google Cloud Storage."""
+    return provide_environment("gcp-storage-emulator==2026.7.19", "gcsfs")
+
+
 def provide_mlflow() -> Path:
     """Return a Python that has MLflow."""
     folder = CACHE.parent / "servers" / MLFLOW

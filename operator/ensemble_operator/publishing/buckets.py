@@ -6,7 +6,7 @@ import contextlib
 
 from ensemble_operator.publishing.files import Bundle, LocalFile, Progress
 from ensemble_runtime.errors import DigestMismatchError
-from ensemble_runtime.util.filesystems import resolve_filesystem, storage_errors
+from ensemble_runtime.util.filesystems import StorageError, resolve_filesystem, storage_errors
 
 _PART_BYTES = 32 * 2**20
 """S3 accepts 10,000 parts, which then hold the largest model that the runtime downloads."""
@@ -35,6 +35,10 @@ class Bucket:
             size = self._filesystem.size(f"{self._prefix}/{key}")
         except FileNotFoundError:
             return False
+        except PermissionError as error:  # without s3:ListBucket, S3 also returns 403 for a missing object
+            raise StorageError(
+                f"{self._uri}: access denied; check the credentials, and their permissions to list, read and write"
+            ) from error
         if size != file.size:
             raise DigestMismatchError(
                 f"{self._uri}/{key}: got {size} bytes, expected {file.size}; delete the damaged object, and push again"

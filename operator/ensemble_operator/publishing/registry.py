@@ -142,6 +142,8 @@ class Repository:
     def _store_blob(self, digest: str, body: bytes | _FileBody) -> None:
         if self._request("HEAD", f"blobs/{digest}", {}).ok:
             return
+        if isinstance(body, _FileBody) and len(body) == 0:  # requests would not read it, and so not verify it
+            body = b"".join(body)
         started = self._request("POST", "blobs/uploads/", {})
         location = urljoin(started.url, started.headers.get("Location", ""))
         separator = "&" if "?" in location else "?"

@@ -22,13 +22,14 @@ import numpy as np
 import psutil
 import pytest
 import urllib3
-import yaml
 
+from ensemble_operator.publishing.destination import upload_bundles
+from ensemble_operator.publishing.files import Bundle, LocalFile
 from ensemble_runtime.backends.base import default_cpu_device
-from ensemble_runtime.config import Member, TensorSpec
+from ensemble_runtime.config import Member, ModelSource, TensorSpec
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.storage.cache import fetch_member
+from ensemble_runtime.storage.cache import fetch, fetch_member
 from support.sources import (
     MANIFEST_TYPE,
     basic,
@@ -39,15 +40,14 @@ from support.sources import (
     sha256,
     write_classifier,
 )
+from support.stores import PASSWORD, RunningStore, run_azurite, run_registry
 from support.testbed.certificates import certificate
 from support.testbed.processes import Program, free_ports
-from support.third_party import provide_azurite, provide_mlflow
+from support.third_party import provide_mlflow
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 PAIR = "reader:hidden-value"
-HTPASSWD = "reader:$2b$04$BSkkMx5/SxrggL827Bti2evm4LcXBvZcvdK.B84chv.zB7DTdaKKu"
-"""The bcrypt hash of `PAIR`."""
 ROWS = np.random.default_rng(0).random((20, 4), "f4")
 
 
@@ -58,15 +58,8 @@ def isolated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.setenv("REGISTRY_AUTH_FILE", str(tmp_path / "auth.json"))
     monkeypatch.chdir(tmp_path)
-
-
-def find_program(name: str) -> str:
-    program = shutil.which(name)
-    if program is None and os.environ.get("CI") != "true":
-        pytest.skip(f"install the Debian package {name}")
-    assert program, f"{name} is not installed"
-    return program
 
 
 @contextlib.contextmanager
@@ -118,14 +111,11 @@ def push(url: str, files: Mapping[str, bytes], http: urllib3.PoolManager) -> str
     return stored.headers["Docker-Content-Digest"]
 
 
-@contextlib.contextmanager
-def registry(address: str, auth: Mapping, **http: object) -> Iterator[str]:
-    (port,) = free_ports(1, address)
-    storage = {"filesystem": {"rootdirectory": str(Path("registry").absolute())}}
-    config = {"version": "0.1", "storage": storage, "auth": auth, "http": {"addr": f"{address}:{port}", **http}}
-    Path("registry.yaml").write_text(yaml.safe_dump(config))
-    with running([find_program("docker-registry"), "serve", "registry.yaml"], address, port):
-        yield f"{address}:{port}"
+def assert_push_round_trips(store: RunningStore) -> None:
+    content = write_classifier(Path("pushed.onnx"), 7).read_bytes()
+    bundle = Bundle(sha256(content), (LocalFile(Path("pushed.onnx"), "pushed.onnx", len(content), sha256(content)),))
+    uri = upload_bundles([bundle], store.uri)[bundle]
+    fetch(ModelSource(uri=uri, format="ONNX", sha256=bundle.sha256), Path("pod")).release()
 
 
 def test_registry_with_tls_and_basic_authentication(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,19 +124,21 @@ def test_registry_with_tls_and_basic_authentication(tmp_path: Path, monkeypatch:
         Path("files/large.onnx"), 2, save_as_external_data=True, location="large.onnx.data", size_threshold=0
     )
     files = {path.name: path.read_bytes() for path in sorted(Path("files").iterdir())} | {"README.md": b"text"}
-    Path("htpasswd").write_text(HTPASSWD)
     cert, key = map(str, certificate(tmp_path / "tls", "registry", "IP:127.0.0.2"))
-    auth = {"htpasswd": {"realm": "test", "path": "htpasswd"}}
-    with registry("127.0.0.2", auth, tls={"certificate": cert, "key": key}) as host:
+    with run_registry(tmp_path, "127.0.0.2", tls={"certificate": cert, "key": key}) as store:
+        host = store.host
         http = urllib3.PoolManager(headers={"Authorization": basic(PAIR)}, ca_certs=cert)
         digest, uri = push(f"https://{host}", files, http), f"oci://{host}/team/models:v1"
         with pytest.raises(EnsembleError, match="certificate"):
             run_init(uri)
+        with pytest.raises(EnsembleError, match="SSL_CERT_FILE"):
+            assert_push_round_trips(store)
         monkeypatch.setenv("SSL_CERT_FILE", cert)
         monkeypatch.setenv("DOCKER_AUTH_CONFIG", docker_config({host: "reader:hidden-but-wrong"}))
         with pytest.raises(EnsembleError, match="401") as raised:
             run_init(uri)
         monkeypatch.setenv("DOCKER_AUTH_CONFIG", docker_config({host: PAIR}))
+        assert_push_round_trips(store)
         spec, stderr = run_init(uri)
         assert "hidden" not in f"{raised.value}{stderr}{spec}" and "README.md" in stderr
         assert [(member["name"], member["model"]["uri"]) for member in spec["members"]] == [
@@ -181,11 +173,15 @@ def test_registry_with_token_authentication(tmp_path: Path, monkeypatch: pytest.
 
     with scripted_server(issue) as tokens:
         settings = {"realm": f"http://{tokens.host}/token", "service": "models", "issuer": "tokens"}
-        with registry("127.0.0.1", {"token": settings | {"rootcertbundle": str(cert)}}) as host:
+        with run_registry(tmp_path, auth={"token": settings | {"rootcertbundle": str(cert)}}) as store:
+            host = store.host
             writer = {"Authorization": f"Bearer {sign('models', 'repository:team/models:pull,push')}"}
             files = {"model.onnx": write_classifier(Path("model.onnx")).read_bytes()}
             push(f"http://{host}", files, urllib3.PoolManager(headers=writer))
+            with pytest.raises(EnsembleError, match="docker login"):
+                assert_push_round_trips(store)
             Path("config.json").write_text(docker_config({host: PAIR, tokens.host: PAIR}))
+            assert_push_round_trips(store)
             spec, _ = run_init(f"oci://{host}/team/models:v1")
             np.testing.assert_allclose(predict(spec), classify(0), rtol=1e-5)
 
@@ -232,26 +228,23 @@ def test_mlflow_alias_is_pinned_to_its_version(tmp_path: Path, monkeypatch: pyte
             run_init("models:/fraud net@absent")
 
 
-def test_azure_blob_storage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_azure_blob_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from azure.storage.blob import BlobServiceClient
 
-    find_program("npm")
-    azurite = provide_azurite()
-    (port,) = free_ports(1)
-    key, wrong = (base64.b64encode(text).decode() for text in (b"the right key", b"the wrong key"))
-    # With a connection string, adlfs contacts only its endpoint and searches for no other credentials.
-    settings = f"AccountName=test;AccountKey={key};BlobEndpoint=http://127.0.0.1:{port}/test"
-    monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", settings)
-    options = ["--blobHost", "127.0.0.1", "--blobPort", port, "--disableTelemetry", "--skipApiVersionCheck"]
-    command = [azurite, "--inMemoryPersistence", *options]
-    with running(command, "127.0.0.1", port, AZURITE_ACCOUNTS=f"test:{key}"):
+    key, wrong = (base64.b64encode(text.encode()).decode() for text in (PASSWORD, "the wrong key"))
+    with run_azurite(tmp_path) as store:
+        # With a connection string, adlfs contacts only its endpoint and searches for no other credentials.
+        settings = store.environment["AZURE_STORAGE_CONNECTION_STRING"]
+        monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", settings)
         with BlobServiceClient.from_connection_string(settings) as client:
-            client.create_container("models").upload_blob("nets/a.onnx", write_classifier(Path("a.onnx")).read_bytes())
+            client.get_container_client("models").upload_blob(
+                "nets/a.onnx", write_classifier(Path("a.onnx")).read_bytes()
+            )
         spec, _ = run_init("az://models/nets/a.onnx")
         np.testing.assert_allclose(predict(spec), classify(0), rtol=1e-5)
+        assert run_init("az://models/nets")[0] == spec
         for uri, connection, message in (
             ("az://models/nets/absent.onnx", settings, "No such file"),
-            ("az://models/nets", settings, "name one of its files: a.onnx"),
             ("az://models/nets/a.onnx", settings.replace(key, wrong), "check the credentials"),
             ("az://models/nets/a.onnx", wrong, "AZURE_STORAGE_CONNECTION_STRING"),
         ):
