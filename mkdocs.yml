@@ -44,6 +44,7 @@ nav:
           - how-to/tasks/segmentation.md
           - how-to/tasks/detection.md
           - how-to/tasks/embeddings.md
+      - how-to/push.md
       - how-to/load-models.md
       - how-to/python-members.md
       - how-to/export.md

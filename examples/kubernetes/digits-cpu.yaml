@@ -1,5 +1,5 @@
 # Three ONNX members of the digits example on CPU cores. `make demo` trains them into examples/digits/build, and
-# docs/tutorials/kubernetes.md copies them to the PersistentVolumeClaim of pvc.yaml.
+# pvc.yaml has the PersistentVolumeClaim to copy them to.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:

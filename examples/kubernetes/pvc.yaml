@@ -1,5 +1,5 @@
-# Models on a PersistentVolumeClaim, which pods mount read-only: pvc://CLAIM/PATH. docs/tutorials/kubernetes.md fills it with
-# `kubectl cp` through the pod below. If a new volume belongs to root and the platform assigns no group, add `fsGroup: 65532` to
+# Models on a PersistentVolumeClaim, which pods mount read-only: pvc://CLAIM/PATH. Fill it through the pod below, with
+# `kubectl cp FILE digits-filler:/models/`. If a new volume belongs to root and the platform assigns no group, add `fsGroup: 65532` to
 # the pod's securityContext. ReadWriteOnce limits the ensemble to one node; several need ReadWriteMany or ReadOnlyMany.
 apiVersion: v1
 kind: PersistentVolumeClaim

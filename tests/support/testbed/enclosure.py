@@ -29,6 +29,7 @@ PROGRAMS = binaries.ALL
 PACKAGES = {
     "buildah": "buildah",
     "debootstrap": "debootstrap",
+    "docker-registry": "docker-registry",
     "gcc": "gcc",
     "ip": "iproute2",
     "ipset": "ipset",

@@ -41,20 +41,21 @@ def main(mode: str) -> int:
         with Machines(programs, enclosure.archives(), Path(place) / "bed") as machines:
             _log_step("helm install ensembles charts/ensembles", 2)
             cluster = Cluster.installed(machines, programs["helm"])
-            try:
-                _serve(QuickStart(machines, "default"), console)
-            except subprocess.CalledProcessError as error:
-                print(f"{error.stderr}\n{cluster.report()}")
-                raise
-            if mode == "shell":
-                _shell(machines)
+            quick_start = QuickStart(machines, "default")
+            with quick_start.provide_registry():
+                try:
+                    _serve(quick_start, console)
+                except subprocess.CalledProcessError as error:
+                    print(f"{error.stderr}\n{cluster.report()}")
+                    raise
+                if mode == "shell":
+                    _shell(machines)
     return 0
 
 
 def _serve(quick_start: QuickStart, console: Console) -> None:
     _log_step("train the members of the digits example, unless they exist", 3)
     quick_start.train()
-    quick_start.provide()
     _log_step("follow docs/tutorials/kubernetes.md", 4)
     quick_start.follow(lambda line, said: print(f"\n$ {line}\n{said}", end="", flush=True))
     held_out = quick_start.held_out()

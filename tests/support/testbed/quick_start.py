@@ -5,25 +5,26 @@ from __future__ import annotations
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import onnxruntime
 import tritonclient.http
-import yaml
 from numpy.typing import NDArray
 
 from support.doc_examples import KIND_TUTORIAL, tutorial_commands
-from support.testbed import images
+from support.stores import run_registry
 from support.testbed.images import REPOSITORY
-from support.testbed.machines import Machines
+from support.testbed.machines import OUTSIDE_ADDRESS, Machines
 
 DIGITS = REPOSITORY / "examples" / "digits"
 KUBERNETES = REPOSITORY / "examples" / "kubernetes"
 ENSEMBLE, OUTPUT = "digits", "probabilities"
+MEMBERS = ("forest", "mlp", "qda")
 SECONDS = 300.0
 """The longest that one command may take."""
 IMAGES_A_REQUEST = 256
@@ -71,12 +72,12 @@ class QuickStart:
         if not all((self._models / name).exists() for name in ("held-out.npz", "forest.onnx")):
             subprocess.run([sys.executable, DIGITS / "train.py", "--out", self._models], check=True)
 
-    def provide(self) -> None:
-        """Provide what a user's cluster has: the documented image, and a volume for the claim."""
-        claim, filler = yaml.safe_load_all((KUBERNETES / "pvc.yaml").read_text())
-        for node in self.machines.nodes.values():
-            node.tag(images.RUNTIME, filler["spec"]["containers"][0]["image"])
-        self._volume = self.machines.provision(claim, self.namespace)
+    @contextmanager
+    def provide_registry(self) -> Iterator[None]:
+        """Run the registry that the reader starts with Docker."""
+        with tempfile.TemporaryDirectory() as folder, run_registry(Path(folder), OUTSIDE_ADDRESS, auth={}) as registry:
+            self._environment["OCI_INSECURE_REGISTRIES"] = registry.host
+            yield
 
     def follow(self, show: Callable[[str, str], None]) -> None:
         """Run the tutorial's commands, and pass each one to `show` with its output.
@@ -93,15 +94,13 @@ class QuickStart:
                     background.callback(process.terminate)
                     show(line, process.stdout.readline())  # it prints a line once it listens
                 else:
-                    show(
-                        line, subprocess.run(words, capture_output=True, check=True, timeout=SECONDS, **options).stdout
-                    )
+                    shell = ["bash", "-o", "pipefail", "-c", line]
+                    finished = subprocess.run(shell, capture_output=True, check=True, timeout=SECONDS, **options)
+                    show(line, finished.stdout)
 
     def clear(self) -> None:
-        """Delete everything that the quick start created."""
-        manifests = [part for name in ("digits-cpu", "pvc") for part in ("-f", str(KUBERNETES / f"{name}.yaml"))]
-        self.machines.plane.kubectl("delete", "--ignore-not-found", *manifests, namespace=self.namespace)
-        self.machines.plane.admin.delete(f"/api/v1/persistentvolumes/{self._volume}")
+        """Delete the ensemble."""
+        self.machines.plane.kubectl("delete", "--ignore-not-found", "ie", ENSEMBLE, namespace=self.namespace)
 
     def held_out(self) -> HeldOut:
         """Return the held-out images."""
@@ -118,11 +117,10 @@ class QuickStart:
 
     def compute(self, held_out: HeldOut) -> Answers:
         """Compute the outputs after the tutorial's last step, with only ONNX Runtime and numpy."""
-        spec = yaml.safe_load((KUBERNETES / "digits-cpu.yaml").read_text())["spec"]
         answers = {}
-        for member in spec["members"]:
-            session = onnxruntime.InferenceSession(self._models / Path(member["model"]["uri"]).name)
-            (answers[member["name"]],) = session.run(None, {session.get_inputs()[0].name: held_out.pixels})
+        for member in MEMBERS:
+            session = onnxruntime.InferenceSession(self._models / f"{member}.onnx")
+            (answers[member],) = session.run(None, {session.get_inputs()[0].name: held_out.pixels})
         median = np.median(list(answers.values()), axis=0)
         return {ENSEMBLE: median / median.sum(axis=1, keepdims=True), **answers}
 
