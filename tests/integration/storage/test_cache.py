@@ -368,6 +368,8 @@ def test_fetch_command_with_missing_skips_available_files(url, server, cache, tm
 )
 def test_a_missing_package_is_named_by_its_extra(cache, monkeypatch, uri, module, extra):
     monkeypatch.setitem(sys.modules, module, None)
+    # fsspec remembers a class that an earlier test has imported, and its client would contact the real service.
+    monkeypatch.delitem(sys.modules["fsspec.registry"]._registry, uri.partition(":")[0], raising=False)
     with pytest.raises(ModelUnavailableError, match=rf"pip install .*\[{extra}\]"):
         fetch(source(uri), cache)
 
