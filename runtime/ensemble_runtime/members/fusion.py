@@ -63,7 +63,7 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
         fused = fuse_members(replace(group, models=stripped, outputs=read), batch_size, cache)
         return PostprocessedFusedModel(fused, group.models, len(read))
     selecting = [model for model in group.models if isinstance(model, ColumnsModel)]
-    if len(selecting) == len(group.models) and all(model.parts == selecting[0].parts for model in selecting):
+    if len(selecting) == len(group.models):  # they have one level, and no `columns` of their own
         level = replace(group, models=[model.model for model in selecting], inputs=selecting[0].given)
         return replace(selecting[0], model=fuse_members(level, batch_size, cache))
     preprocessed = [model for model in group.models if isinstance(model, PreprocessedModel)]
@@ -72,8 +72,7 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
         models = [model.model for model in preprocessed]
         downstream = replace(group, members=members, models=models, inputs=preprocessed[0].given)
         return preprocessed[0].before(fuse_members(downstream, batch_size, cache))
-    is_tabular = all(isinstance(unwrap_engine(model), TabularModel) for model in group.models)
-    if is_tabular and group.device.kind is DeviceKind.CPU:
+    if _is_tabular_on_cpu(group):
         return _autotune_tabular_group(group, batch_size, cache or TuningCache())
     return _autotune_group(group, batch_size, cache)
 
@@ -82,6 +81,11 @@ def fusion_candidates(group: FusionGroup) -> list[Candidate[Model]]:
     """Return the fusion engines that apply to a group whose models have no pre- or postprocessing."""
     bare = replace(group, models=list(map(unwrap_engine, group.models)))
     return find_candidates(group.members[0], bare.models[0], "fusion", bare)
+
+
+def _is_tabular_on_cpu(group: FusionGroup) -> bool:
+    is_tabular = all(isinstance(unwrap_engine(model), TabularModel) for model in group.models)
+    return is_tabular and group.device.kind is DeviceKind.CPU
 
 
 def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | None) -> Model:

@@ -94,7 +94,7 @@ def test_histogram_booster_sends_unknown_categories_with_missing_ones(tmp_path):
         np.testing.assert_allclose(scores[:, 0], expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("count", [1, 31, 32, 33, 128, 129, 300])
+@pytest.mark.parametrize("count", [1, 31, 32, 33, 64, 65, 300])
 def test_sums_are_exact_at_the_ends_of_words_blocks_and_tiles(count, monkeypatch):
     monkeypatch.setattr(walk, "_TILE_BYTES", 100)
     trees = [replace(STUMP, threshold=np.full(3, float(i))) for i in range(count)]

@@ -395,7 +395,8 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
     estimator = replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
     if head is not None:
         return estimator
-    return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None, transform_key=type(last))
+    key = _type_name(last)
+    return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None, transform_key=key)
 
 
 def _expose_categorical_booster(

@@ -12,15 +12,21 @@ steps for each tile of rows:
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import llvmlite.binding as llvm
 from numba import cfunc, njit
-from numba.core.types import CPointer, float64, int64, uint32, void
+from numba.core.types import float64, int64, uint32, void
+from numba.core.types.misc import CPointer
 
 Pointer = Any
+_Function = TypeVar("_Function")
 
-_inline = njit(inline="always")
+_LATER_STEPS = 2
+
+
+def _inline(function: _Function) -> _Function:
+    return cast(_Function, njit(inline="always")(function))
 
 
 @_inline
@@ -91,25 +97,31 @@ def _find_leaves(
 ) -> None:
     """Write the leaves that one row reaches in a block of trees, in any order.
 
-    All trees take the first `steps` steps. After that, each step drops the trees that have finished.
+    All trees take the first `steps` steps. After that, the finished ones are dropped every few steps.
     """
     for i in range(trees):
-        active[i] = _step(nodes, first_tree + i, bits, first_word)
-    for _ in range(steps - 2):
-        for i in range(trees):
-            active[i] = _step(nodes, active[i], bits, first_word)
+        active[i] = first_tree + i
 
     remaining = trees
     while remaining:
+        for _ in range(steps - 1):
+            for i in range(remaining):
+                active[i] = _step(nodes, active[i], bits, first_word)
+        for i in range(remaining):
+            node = _step(nodes, active[i], bits, first_word)
+            active[i] = 2 * node + (nodes[2 * node] != 0)  # the lowest bit marks an unfinished tree
+
+        # This loop loads no node, because its stores would wait for them, and the next loads for its stores.
         finished = trees - remaining
         kept = 0
         for i in range(remaining):
-            node = _step(nodes, active[i], bits, first_word)
+            marked = active[i]
             # The node goes to both lists, and only one of them grows. A branch would often be mispredicted.
-            active[kept] = node
-            leaves[finished + i - kept] = node
-            kept += nodes[2 * node] != 0
+            active[kept] = marked >> 1
+            leaves[finished + i - kept] = marked >> 1
+            kept += marked & 1
         remaining = kept
+        steps = _LATER_STEPS
 
 
 def add_leaves(

@@ -14,8 +14,8 @@ from ensemble_runtime.engines.trees.compiler import has_numba, load_kernel
 from ensemble_runtime.engines.trees.nodes import HAS_KERNEL, MIN_CACHED_BYTES, Nodes, TreeEngine
 
 _WORD_BITS = 32
-_BLOCK_TREES = 128
-_TILE_BYTES = 2**17
+_BLOCK_TREES = 64
+_TILE_BYTES = 2**18
 """The most bytes of split bits that are kept at once, so that they stay in the CPU's cache."""
 _Buffer = ctypes.c_char * 0
 """Passes an array's address faster than `ndarray.ctypes` does."""
@@ -186,5 +186,5 @@ class WalkedForest:
             raise ValueError(f"got {columns} features, expected {self._sizes.columns}")
         scores = np.zeros((rows, self._sizes.scores))
         features = matrix.astype(np.float64, copy=False).tobytes()  # row by row, whatever the strides
-        self._kernel.add_leaves(features, _Buffer.from_buffer(scores), rows, *self._pointers)
+        self._kernel.add_leaves(features, _Buffer.from_buffer(scores.data), rows, *self._pointers)
         return scores
