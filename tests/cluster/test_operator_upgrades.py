@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.releases import extract_release
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import ENSEMBLES, Operator, Space, is_ready, tree_ensemble
@@ -31,16 +30,6 @@ NODES = (gpu_node("upgrade-a", count=2), gpu_node("upgrade-b", count=2))
 ONE = {"devices": {"kinds": ["GPU"], "max": 1}}
 
 Sources = Callable[[str], Path]
-
-
-def extract_release(commit: str, folder: Path) -> Path:
-    """Write the source of a release into a folder, and return that."""
-    command = ["git", "-C", str(ROOT), "archive", commit, "operator", "runtime", "crds"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode != 0:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"this checkout lacks commit {commit}")
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
-    return folder
 
 
 @pytest.fixture(scope="module")

@@ -13,14 +13,14 @@ from support.environments import UV
 from support.main_job import run
 
 
-def build_wheel(folder: Path) -> Path:
+def build_wheel(folder: Path, checkout: Path = ROOT) -> Path:
     """Build the wheel in a folder, and return its path."""
     # setuptools writes into the source tree, which other tests read at the same time.
     source = folder / "source"
     for name in ("operator", "runtime"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
+        shutil.copytree(checkout / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
+        shutil.copy(checkout / name, source)
 
     run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, source)
     shutil.rmtree(source)

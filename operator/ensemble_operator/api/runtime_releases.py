@@ -12,6 +12,7 @@ A runtime rejects unknown fields, subcommands and flags, and ignores unknown env
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 
@@ -26,12 +27,18 @@ NEWER_FIELDS: Mapping[str, int] = {
     "members.model.requireVersions": 5,
     "members.prepare.requireVersions": 5,
     "combination.model.requireVersions": 5,
+    "members.engines.pin=trees.fusion.*": 5,
+    "members.engines.pin=*numba*": 5,
+    "members.engines.disable=trees.fusion.*": 5,
+    "members.engines.disable=*numba*": 5,
     "inputs.literalValues": 5,
     "outputs.literalValues": 5,
+    "transforms.options.inputs.literalValues": 5,
+    "transforms.options.outputs.literalValues": 5,
     "transforms.options.channelOrder": 5,
     "transforms.options.resize.interpolation=OpenCVLinear": 5,
 }
-"""The first release whose runtime accepts a field of the spec, or one of its values. Paths have no list indices."""
+"""The first release whose runtime accepts a field of the spec, or values that match a pattern."""
 
 
 def list_newer_fields(spec: EnsembleSpec, release: int) -> list[str]:
@@ -41,9 +48,9 @@ def list_newer_fields(spec: EnsembleSpec, release: int) -> list[str]:
     document = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     fields = []
     for field, first_release in NEWER_FIELDS.items():
-        path, _, new_value = field.partition("=")
-        values = list(_find_values(document, path.split(".")))
-        is_used = new_value in values if new_value else bool(values)
+        path, _, pattern = field.partition("=")
+        values = _find_values(document, path.split("."))
+        is_used = any(fnmatchcase(str(value), pattern or "*") for value in values)
         if is_used and first_release > release:
             fields.append(field)
     return fields

@@ -1,4 +1,4 @@
-# Pods are ready at once, unless the name of their ensemble or of their pull secret asks for something else.
+# Pods are ready at once, unless the name of their ensemble, pull secret or image asks for something else.
 apiVersion: kwok.x-k8s.io/v1alpha1
 kind: Stage
 metadata:
@@ -11,6 +11,7 @@ spec:
       - {key: '.status.podIP', operator: DoesNotExist}
       - {key: '.metadata.labels["ensembles.dev/ensemble"] // "" | select(test("^(never-ready|pull-fails)"))', operator: DoesNotExist}
       - {key: '.spec.imagePullSecrets.[0].name // "" | select(. == "wrong")', operator: DoesNotExist}
+      - {key: '.spec.containers.[0].image | select(test(":broken$"))', operator: DoesNotExist}
   next:
     statusTemplate: |
       {{ $now := Now }}

@@ -64,8 +64,8 @@ _ERROR_PREFIX = "ensemble-runtime: "
 """Prefix of the line in which the runtime reports a fatal error."""
 _STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
 _UNKNOWN_TO_RUNTIME = re.compile(
-    r"/etc/ensemble/\S+ \d+ fault.*Extra inputs are not permitted"
-    r"|ensemble-runtime: error: (unrecognized arguments|argument COMMAND: invalid choice)",
+    r"/etc/ensemble/\S+ \d+ fault.*?Extra inputs are not permitted"
+    r"|ensemble-runtime: error: (unrecognized arguments|argument COMMAND: invalid choice): \S+",
     re.DOTALL,
 )
 """How a runtime rejects a field, a flag or a subcommand of a later release."""
@@ -467,9 +467,9 @@ def _container_problem(container: Body) -> str | None:
     reason = (waiting if pending else end).get("reason") or "Error"
     if end["exitCode"] == VerificationError.exit_code:
         reason = "VerificationFailed"
-    if _UNKNOWN_TO_RUNTIME.search(end.get("message") or ""):
-        details = " ".join(end["message"].split())
-        return _format_reason({"reason": "RuntimeTooOld", "message": details[-512:]})
+    if rejection := _UNKNOWN_TO_RUNTIME.search(end.get("message") or ""):
+        details = " ".join(rejection[0].split())
+        return _format_reason({"reason": "RuntimeTooOld", "message": details})
     text = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
     if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit

@@ -1,0 +1,142 @@
+"""The documented `helm upgrade` from the previous release, and the upgrade of runtimes after it, on simulated nodes.
+
+The operator is a process with the Deployment's environment and the ServiceAccount's permissions.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from support.releases import PREVIOUS_RELEASE, ROOT, extract_release, read_upgrade_command
+from support.testbed.binaries import provide
+from support.testbed.helm import Helm
+from support.testbed.history import Recording
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space, is_ready
+from support.testbed.processes import wait_for
+
+pytestmark = pytest.mark.timeout(600)
+NODES = (gpu_node("runtime-a", count=8),)
+NAMES = ("one", "three", "two")
+ONE_GPU = {"kinds": ["GPU"], "max": 1}
+VERSION = version("ensemblectl")
+OLD, NEW = "localhost/ensemble-runtime:0.1.0-full", f"localhost/ensemble-runtime:{VERSION}-full"
+
+
+@dataclass
+class Installation:
+    """The Helm release `ensembles`, in the namespace of the ensembles."""
+
+    space: Space
+    helm: Helm
+    previous: Path
+    monkeypatch: pytest.MonkeyPatch
+
+    def upgrade(self, *options: str) -> None:
+        self.helm(*read_upgrade_command(), "--namespace", self.space.namespace, *options)
+
+    @contextmanager
+    def run_operator(self) -> Iterator[None]:
+        """Run the release that the Deployment's image names."""
+        plane = self.space.plane
+        deployment = plane.admin.get(f"/apis/apps/v1/namespaces/{self.space.namespace}/deployments/ensembles")
+        (container,) = deployment["spec"]["template"]["spec"]["containers"]
+        source = self.previous if container["image"].endswith(":0.1.0") else ROOT
+        settings = {
+            entry["name"].removeprefix("ENSEMBLES_").lower(): entry.get("value", "") for entry in container["env"]
+        }
+        settings |= {"liveness_port": 0, "metrics_port": 0, "runtime_platforms": "linux/amd64"}
+        self.monkeypatch.setenv("PYTHONPATH", f"{source / 'operator'}:{source / 'runtime'}")
+        with Operator(plane, token=plane.service_account(self.space.namespace, "ensembles"), **settings) as operator:
+            yield
+            operator.program.kill(signal.SIGTERM)
+
+
+@pytest.fixture
+def installation(
+    kwok: Kwok, nodes: list[str], namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Installation]:
+    helm = Helm(provide(["helm"], print)["helm"], tmp_path, kwok.plane.kubeconfig())
+    previous = extract_release(PREVIOUS_RELEASE, tmp_path / "previous")
+    helm.install("ensembles", namespace, {"watchNamespaces": [namespace]}, chart=previous / "charts" / "ensembles")
+    space = Space(kwok.plane, namespace)
+    space.profiles("a", "b")
+    monkeypatch.setenv("KUBECONFIG", str(kwok.plane.kubeconfig(namespace=namespace)))
+    yield Installation(space, helm, previous, monkeypatch)
+    space.clear()
+    helm.uninstall("ensembles", namespace)
+    kwok.plane.install_crds(ROOT / "crds")
+
+
+def run_upgrade(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "ensemble_operator.cli.main", "upgrade", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+def wait_for_runtimes(space: Space, state: str, image: str) -> None:
+    expected = {"state": state, "images": [image]}
+    wait_for(lambda: all(space.status(name).get("runtime") == expected for name in NAMES), f"runtimes that are {state}")
+
+
+def list_uids(space: Space) -> set[str]:
+    return {pod["metadata"]["uid"] for pod in space.items("pods")}
+
+
+def count_surge_pods(recording: Recording) -> int:
+    """Return the most ensembles that were rolling out at one time."""
+    states = ([pod for pod in pods if "ensembles.dev/copy" in pod["metadata"]["labels"]] for pods in recording.replay())
+    return max(map(len, states)) - len(NAMES)
+
+
+def test_new_runtime_reaches_ensembles_only_by_a_rollout(installation: Installation) -> None:
+    space = installation.space
+    with installation.run_operator():
+        for name in NAMES:
+            space.apply(name, devices=ONE_GPU)
+            space.wait(name, "UpToDate")
+    before = list_uids(space)
+
+    # The upgrade replaces the operator, but no other pod. A default image that cannot start does no harm.
+    installation.upgrade("--set", "runtime.full.tag=broken")
+    with installation.run_operator():
+        wait_for_runtimes(space, "Outdated", OLD)
+        assert space.plane.kubectl("get", "ie", "-o", "wide", namespace=space.namespace).count("Outdated") == len(NAMES)
+        assert list_uids(space) == before
+
+        space.delete_pod(space.pods("two")[0])
+        wait_for(lambda: any(map(is_ready, space.pods("two"))), "the lost pod's successor")
+        assert space.pods("two")[0]["spec"]["containers"][0]["image"] == OLD
+
+        before = list_uids(space)
+        space.apply("one", devices=ONE_GPU, rollout={"progressTimeoutSeconds": 1})
+        failed = run_upgrade("one")
+        assert failed.returncode == 76, failed.stderr
+        assert "one: RolledBack: pod" in failed.stdout
+        assert list_uids(space) == before
+
+    # The command moves one ensemble at a time. The edit retries the failed rollout, which the command waits for.
+    installation.upgrade("--set", "runtime.full.tag=")
+    with installation.run_operator():
+        wait_for_runtimes(space, "Outdated", OLD)
+        recording = Recording(space, "pods")
+        space.apply("one", devices=ONE_GPU)
+        done = run_upgrade("--all", "--max-concurrent", "1")
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert [space.status(name)["runtime"] for name in NAMES] == [{"state": "Current", "images": [NEW]}] * len(NAMES)
+        assert count_surge_pods(recording) == 1
+
+    # The chart value does the same.
+    installation.upgrade("--set", "runtime.full.tag=next,runtime.autoUpgrade=true,runtime.maxConcurrentUpgrades=1")
+    recording = Recording(space, "pods")
+    with installation.run_operator():
+        wait_for_runtimes(space, "Current", "localhost/ensemble-runtime:next")
+        assert count_surge_pods(recording) == 1

@@ -1,0 +1,30 @@
+"""The sources of earlier releases, from the repository's history."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PREVIOUS_RELEASE = "a490328a"
+_PATHS = ("operator", "runtime", "crds", "charts", "pyproject.toml", "README.md", "LICENSE")
+
+
+def extract_release(commit: str, folder: Path) -> Path:
+    """Write the source of a release into a folder, and return that."""
+    archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, *_PATHS], capture_output=True, check=False)
+    if archive.returncode != 0:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"this checkout lacks commit {commit}")
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    return folder
+
+
+def read_upgrade_command() -> list[str]:
+    """Return the arguments of `helm` in the upgrade guide, with the chart's absolute path."""
+    lines = (ROOT / "docs" / "how-to" / "upgrade.md").read_text().splitlines()
+    command = next(line for line in lines if line.startswith("helm upgrade"))
+    return [str(ROOT / word) if word.startswith("charts/") else word for word in command.split()[1:]]
