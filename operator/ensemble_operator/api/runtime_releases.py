@@ -19,6 +19,8 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 CURRENT_RELEASE = 5
 UNRECORDED_RELEASE = 4
 """The last release whose operator did not record runtimes."""
+RUNTIME_TOO_OLD = "RuntimeTooOld"
+"""The reason of a condition, if a runtime rejects what a later release has added."""
 
 NEWER_FIELDS: Mapping[str, int] = {
     "members.model.trainedWith": 5,

@@ -15,6 +15,7 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
+from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.policy.autoscaling import ScalingOptions
 from ensemble_operator.inventory.constraints import VolumeRecord
@@ -260,7 +261,7 @@ class BlockReason(StrEnum):
     INVALID = "Invalid"
     CUSTOM_CODE = "CustomCodeNotAllowed"
     PLACEMENT = "PlacementNotAllowed"
-    OLD_RUNTIME = "RuntimeTooOld"
+    OLD_RUNTIME = RUNTIME_TOO_OLD
     WAITING = "Waiting"
     """It waits for profiles, a model digest, its replica sizes or a valid static inventory."""
     NO_CAPACITY = "UpgradeBlocked"

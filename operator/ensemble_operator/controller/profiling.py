@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
+from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, MissingProfile, ObjectKey, Outcome, ProfilingDecision
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
@@ -243,6 +244,8 @@ class ProfilingManager:
         except ValueError:
             profiles = ()
         if not profiles:
+            if pod.problem is not None and pod.problem.startswith(RUNTIME_TOO_OLD):
+                message = pod.problem
             is_background = wanted is not None and wanted[1].known
             (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
             return []

@@ -15,6 +15,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.runtime_upgrades import ATTEMPT_ANNOTATION
 from ensemble_operator.api.status import COMMAND_ANNOTATION
 from ensemble_operator.controller.kube import resources
@@ -469,7 +470,7 @@ def _container_problem(container: Body) -> str | None:
         reason = "VerificationFailed"
     if rejection := _UNKNOWN_TO_RUNTIME.search(end.get("message") or ""):
         details = " ".join(rejection[0].split())
-        return _format_reason({"reason": "RuntimeTooOld", "message": details})
+        return _format_reason({"reason": RUNTIME_TOO_OLD, "message": details})
     text = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
     if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit

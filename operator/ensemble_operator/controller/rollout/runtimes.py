@@ -18,6 +18,7 @@ from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_R
 from ensemble_operator.controller.decision import RolloutDecision
 from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord
 from ensemble_operator.controller.rollout.history import HistoryUpdate, find_last_good, rebuild_record
+from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.model_volumes import list_sources
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.revision import Runtime, dump_versioned_fields, restore_spec
@@ -25,10 +26,14 @@ from ensemble_operator.manifests.settings import PodSettings
 
 _PINNED = "pinned"
 """The only variant of a runtime that `spec.placement.image` names."""
+_FIRST_RELEASE = 1
+"""Its runtime rejects the gRPC port, which every configuration has now."""
 
 
 def apply_runtime(settings: PodSettings, runtime: Runtime) -> PodSettings:
     """Return the settings for pods with this runtime. A variant that it lacks has the default image."""
+    if runtime.release == _FIRST_RELEASE:
+        return settings
     images = settings.images | runtime.images
     return replace(
         settings,
@@ -164,7 +169,12 @@ class RuntimeSelector:
         running: dict[str, str] = {}
         for pod in pods:
             running.setdefault(self.settings.select_variant(spec, pod.devices), pod.image)
-        return Runtime(release=UNRECORDED_RELEASE, images=_complete_variants(running, self.settings.images))
+        release = _FIRST_RELEASE if any(map(_is_from_first_release, pods)) else UNRECORDED_RELEASE
+        return Runtime(release=release, images=_complete_variants(running, self.settings.images))
+
+
+def _is_from_first_release(pod: ManagedPod) -> bool:
+    return pod.is_head and "grpc" not in pod.ports and labels.UPDATE not in pod.annotations
 
 
 def _collect_training_versions(spec: EnsembleSpec) -> set[str]:

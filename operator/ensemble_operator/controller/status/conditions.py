@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar
 from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import unadvised
+from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.status import MAX_SCALING_DECISIONS, UNDECIDED_PHASES, ConditionType, RolloutPhase
 from ensemble_operator.controller.decision import BlockReason, Decision, MissingProfile, Outcome
 from ensemble_operator.controller.kube.records import (
@@ -355,7 +356,8 @@ def _profiled_condition(decision: Decision) -> Condition:
     failed = [m for m in decision.profiling.missing if m.last_error is not None]
     if failed:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.last_error}" for m in failed)
-        return Condition(kind, "False", "ProfilingFailed", message)
+        is_too_old = _extract_reason(failed[0].last_error or "") == RUNTIME_TOO_OLD
+        return Condition(kind, "False", RUNTIME_TOO_OLD if is_too_old else "ProfilingFailed", message)
     stuck = [m for m in decision.profiling.missing if m.problem is not None]
     if stuck:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)

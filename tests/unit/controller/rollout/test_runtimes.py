@@ -118,6 +118,36 @@ def test_adoption_prefers_the_image_of_a_ready_pod(cluster: SimulatedCluster) ->
     assert list_images(cluster) == [OLD, OLD]
 
 
+def test_runtime_of_the_first_release_is_not_used_for_new_pods(cluster: SimulatedCluster) -> None:
+    cluster.forget_runtimes()
+    for pod in cluster.list_pods(WEB):
+        container = pod["spec"]["containers"][0] | {"ports": [{"name": "http", "containerPort": 8000}]}
+        cluster.api.update(
+            pod, {"metadata": {"annotations": {labels.UPDATE: None}}, "spec": {"containers": [container]}}
+        )
+
+    cluster.upgrade_operator("2")
+    cluster.run_until_quiet(start_pods=False)
+    assert get_status(cluster) == {"state": "Outdated", "images": [OLD]}
+    lose_pods(cluster)
+
+    assert list_images(cluster) == [NEW, NEW]
+
+
+def test_profiling_pod_reports_a_runtime_that_is_too_old(cluster: SimulatedCluster) -> None:
+    edit(cluster, model=UNPROFILED, rollout={"inPlace": False})
+    (pod,) = (pod for pod in cluster.api.list_objects("Pod") if pod not in cluster.list_pods(WEB))
+    message = "/etc/ensemble/request.json: 1 fault(s) members[0].model.trainedWith: Extra inputs are not permitted"
+    container = {"name": "runtime", "state": {"terminated": {"exitCode": 65, "message": message}}}
+
+    cluster.api.update(pod, {"status": {"phase": "Failed", "containerStatuses": [container]}})
+    cluster.run_until_quiet()
+
+    profiled = cluster.get_condition(WEB, "Profiled")
+    assert profiled["reason"] == "RuntimeTooOld"
+    assert "spec.placement.image" in profiled["message"]
+
+
 def test_lost_record_is_restored_from_the_pods(cluster: SimulatedCluster) -> None:
     (record,) = cluster.api.list_objects("ControllerRevision")
     cluster.api.remove(get_key(record))
@@ -194,15 +224,15 @@ def test_newer_field_gets_the_default_image(cluster: SimulatedCluster) -> None:
         "columns": ["c"],
         "columnTypes": ["String"],
     }
+    cluster.add_ensemble("table", inputs=[table])
+    cluster.run_until_quiet()
     cluster.forget_runtimes()
     upgrade(cluster, "2")
-    edit(cluster, inputs=[table])
-    assert cluster.get_condition(WEB, "UpToDate")["message"] == ""
-    assert list_images(cluster) == [OLD, OLD]
 
-    edit(cluster, inputs=[table | {"literalValues": {"c": ["None"]}}])
+    cluster.edit("table", inputs=[table | {"literalValues": {"c": ["None"]}}])
+    cluster.run_until_quiet()
 
-    assert list_images(cluster) == [NEW, NEW]
+    assert get_status(cluster, "table") == {"state": "Current", "images": [NEW]}
 
 
 def test_newer_field_is_rejected_until_a_pinned_image_is_rebuilt(cluster: SimulatedCluster) -> None:
