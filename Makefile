@@ -201,7 +201,8 @@ bench-before: $(DEV_READY) ## Throughput and latency compared with another commi
 bench-waits: $(DEV_READY) ## How long small requests wait beside large ones
 	$(BIN)/python -m benchmarks.serving.waits $(ARGS)
 
-bench-grpc: $(DEV_READY) ## gRPC against HTTP, and against Triton with the same members (needs wrk and h2load; fetches nvidia-pytriton)
+bench-grpc: $(DEV_READY) ## gRPC against an empty grpcio handler, HTTP and Triton (needs wrk and h2load; fetches nvidia-pytriton)
+	$(BIN)/python -m benchmarks.serving.grpc_beside_empty $(ARGS)
 	$(BIN)/python -m benchmarks.serving.grpc_beside_http $(ARGS)
 	$(BIN)/python -m benchmarks.serving.grpc_beside_triton $(ARGS)
 

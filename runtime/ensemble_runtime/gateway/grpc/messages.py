@@ -9,7 +9,7 @@ may be imported in the same process. After editing a .proto file, run this comma
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from importlib.resources import files
 from typing import Any
 
@@ -32,6 +32,8 @@ INFERENCE_SERVICE = "inference.GRPCInferenceService"
 HEALTH_SERVICE = "grpc.health.v1.Health"
 REFLECTION_SERVICES = ("grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection")
 """Both versions have the same messages."""
+INFER_REQUEST = "inference.ModelInferRequest"
+INFER_RESPONSE = "inference.ModelInferResponse"
 REFLECTION_REQUEST = "grpc.reflection.v1alpha.ServerReflectionRequest"
 
 _CONTENTS_FIELDS = {
@@ -47,6 +49,9 @@ _CONTENTS_FIELDS = {
 """The `InferTensorContents` field of each datatype. FP16 and BF16 can only be sent as raw contents."""
 _PARAMETER_FIELDS = {bool: "bool_param", int: "int64_param", float: "double_param"}
 _REGION_PARAMETER = "shared_memory_region"
+_CACHE_ENTRIES = 256
+_MAX_CACHED_BYTES = 16_384
+"""Clients repeat everything but IDs and tensor contents. The conversion of that part is cached up to this size."""
 
 
 def _load_pool() -> DescriptorPool:
@@ -86,19 +91,40 @@ def parse_message(name: str, raw: bytes) -> Any:
 def to_http_body(request: Any) -> list[bytes]:
     """Convert a `ModelInferRequest` to a JSON header followed by its binary tensors.
 
-    The header omits the request ID, so that similar requests hit the parse cache.
+    The header omits the request ID, so that similar requests hit the parse cache. The ID and the contents are
+    removed from `request`.
 
     Raises:
         RequestError: The tensor contents violate the protocol. The JSON parser validates everything else.
     """
-    raw = request.raw_input_contents
+    tensors = request.raw_input_contents[:] or _take_typed_contents(request)
+    request.ClearField("raw_input_contents")
+    request.ClearField("id")
+    description = request.SerializeToString()
+    build = _build_header if len(description) <= _MAX_CACHED_BYTES else _build_header.__wrapped__
+    return [build(description, tuple(map(len, tensors))), *tensors]
+
+
+def _take_typed_contents(request: Any) -> list[bytes]:
+    """Remove the typed contents from a request, and return them as raw contents."""
+    tensors = []
+    for tensor in request.inputs:
+        if _REGION_PARAMETER not in tensor.parameters:
+            tensors.append(_pack_contents(tensor))
+            tensor.ClearField("contents")
+    return tensors
+
+
+@lru_cache(_CACHE_ENTRIES)
+def _build_header(description: bytes, tensor_sizes: tuple[int, ...]) -> bytes:
+    """Return the JSON header for a serialized request without its contents."""
+    request = parse_message(INFER_REQUEST, description)
     inline = [tensor for tensor in request.inputs if _REGION_PARAMETER not in tensor.parameters]
-    if raw and len(raw) != len(inline):
-        raise bad_request(f"raw_input_contents: got {len(raw)}, expected one for each of {len(inline)} inputs")
-    if raw and any(tensor.contents.ListFields() for tensor in inline):
+    if len(tensor_sizes) != len(inline):
+        raise bad_request(f"raw_input_contents: got {len(tensor_sizes)}, expected one for each of {len(inline)} inputs")
+    if any(tensor.contents.ListFields() for tensor in inline):
         raise bad_request("inputs: got both contents and raw_input_contents, expected only one of them")
-    tensors = list(raw) if raw else [_pack_contents(tensor) for tensor in inline]
-    sizes = map(len, tensors)
+    sizes = iter(tensor_sizes)
     document: dict[str, Any] = {
         "parameters": {**_read_parameters(request.parameters), "binary_data_output": True},
         "inputs": [
@@ -114,24 +140,39 @@ def to_http_body(request: Any) -> list[bytes]:
     }
     if request.outputs:
         document["outputs"] = [{"name": o.name, "parameters": _read_parameters(o.parameters)} for o in request.outputs]
-    return [orjson.dumps(document), *tensors]
+    return orjson.dumps(document)
 
 
 def to_infer_response(response: Response, request_id: str) -> Any:
     """Convert a successful response to a `ModelInferResponse`."""
     header, *tensors = response.parts
-    document, raw = orjson.loads(header), map(bytes, tensors)
-    message = message_class("inference.ModelInferResponse")(
-        model_name=document["model_name"], model_version=document["model_version"], id=document.get("id", request_id)
+    describe = _describe_response if len(header) <= _MAX_CACHED_BYTES else _describe_response.__wrapped__
+    description, in_shared_memory = describe(bytes(header))
+    message = message_class(INFER_RESPONSE).FromString(description)
+    if request_id:
+        message.id = request_id
+    for position in in_shared_memory:
+        tensors.insert(position, b"")
+    message.raw_output_contents.extend(map(bytes, tensors))
+    return message
+
+
+@lru_cache(_CACHE_ENTRIES)
+def _describe_response(header: bytes) -> tuple[bytes, tuple[int, ...]]:
+    """Return the serialized response without its contents, and the positions of the outputs in shared memory."""
+    document = orjson.loads(header)
+    message = message_class(INFER_RESPONSE)(
+        model_name=document["model_name"], model_version=document["model_version"], id=document.get("id")
     )
     _write_parameters(message.parameters, document.get("parameters", {}))
-    for output in document["outputs"]:
+    in_shared_memory = []
+    for position, output in enumerate(document["outputs"]):
         parameters = output.get("parameters", {})
-        is_inline = parameters.pop("binary_data_size", None) is not None  # otherwise it is in shared memory
+        if parameters.pop("binary_data_size", None) is None:
+            in_shared_memory.append(position)
         tensor = message.outputs.add(name=output["name"], datatype=output["datatype"], shape=output["shape"])
         _write_parameters(tensor.parameters, parameters)
-        message.raw_output_contents.append(next(raw) if is_inline else b"")
-    return message
+    return message.SerializeToString(), tuple(in_shared_memory)
 
 
 def _pack_contents(tensor: Any) -> bytes:

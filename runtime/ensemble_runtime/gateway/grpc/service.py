@@ -13,6 +13,7 @@ from google.protobuf.json_format import ParseDict
 
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.auth import ApiClient
+from ensemble_runtime.gateway.body import INLINE_BYTES
 from ensemble_runtime.gateway.errors import (
     RequestError,
     load_parameters_unsupported,
@@ -22,6 +23,7 @@ from ensemble_runtime.gateway.errors import (
 )
 from ensemble_runtime.gateway.grpc.messages import (
     HEALTH_SERVICE,
+    INFER_REQUEST,
     INFERENCE_SERVICE,
     message_class,
     parse_message,
@@ -106,9 +108,13 @@ class GrpcService:
             self._service.counters.record_rejection("grpc", request.error, is_inference=True)
             raise InferenceError(request.error.status, request.error.message, request.error.reason)
         parts = request.parts
-        call = InferenceCall(self._service, sum(map(len, parts)), len(parts[0]), client, trace)
+        size = sum(map(len, parts))
+        call = InferenceCall(self._service, size, len(parts[0]), client, trace)
         call.request_id = request.id
         try:
+            if size <= INLINE_BYTES:
+                call.feed(b"".join(parts))
+                parts.clear()
             while parts:
                 await _feed(call, parts.popleft())
             response = await call.get_response()
@@ -150,16 +156,19 @@ class GrpcService:
                 await asyncio.wait_for(self._closing.wait(), _HEALTH_POLL_SECONDS)
 
     def _decode(self, raw: bytes) -> DecodedRequest:
-        request = parse_message("inference.ModelInferRequest", raw)
+        request = parse_message(INFER_REQUEST, raw)
+        request_id = request.id
         try:
             self._check_model(request.model_name, request.model_version)
             parts = deque(to_http_body(request))
             if sum(map(len, parts)) - len(parts[0]) > self._service.max_body:
                 raise payload_too_large(self._service.max_body)
         except RequestError as error:
-            return DecodedRequest(request.id, deque(), 0, error.detach())
-        rows = request.inputs[0].shape[0] if request.inputs and request.inputs[0].shape else 1
-        return DecodedRequest(request.id, parts, min(max(rows, 1), self._service.pipeline.max_rows))
+            return DecodedRequest(request_id, deque(), 0, error.detach())
+        inputs = request.inputs
+        shape = inputs[0].shape if inputs else ()
+        rows = shape[0] if shape else 1
+        return DecodedRequest(request_id, parts, min(max(rows, 1), self._service.pipeline.max_rows))
 
     def _get_health(self, service: str) -> str:
         if service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._service.config.name):
