@@ -191,6 +191,35 @@ def test_stalled_reads_give_up_their_slots_unless_memory_grows(
     asyncio.run(main())
 
 
+def test_cancelled_reads_leak_no_slot() -> None:
+    async def main() -> None:
+        gate = server.ReadGate(1 << 20, TIMEOUT)
+        reads = [asyncio.create_task(gate.run(lambda _: asyncio.Event().wait())) for _ in range(3 * server.MAX_READS)]
+        await asyncio.sleep(0)
+        for task in reads:  # the first ones pass their slots to reads that are already cancelled
+            task.cancel()
+        await asyncio.wait(reads)
+        assert all(task.cancelled() for task in reads)
+        assert sum(gate.try_acquire(object()) for _ in reads) == server.MAX_READS
+
+    asyncio.run(main())
+
+
+def test_similar_requests_keep_their_own_ids_and_contents(start: Start) -> None:
+    _, port = start_grpc(start)
+    request = make_request()
+    with connect(port) as stub:
+        for number, request_id in enumerate(["first", "", "third"]):
+            request.id = request_id
+            request.raw_input_contents[0] = np.full(4, number, "<f4").tobytes()
+            response = stub.ModelInfer(request, timeout=TIMEOUT)
+            assert (response.id, response.raw_output_contents) == (request_id, request.raw_input_contents)
+        request.raw_input_contents[0] = bytes(12)
+        with pytest.raises(grpc.RpcError) as failure:
+            stub.ModelInfer(request, timeout=TIMEOUT)
+        assert failure.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
 def test_frequent_client_pings_are_answered(start: Start) -> None:
     _, port = start_grpc(start)
     with http2.connect(port) as client:

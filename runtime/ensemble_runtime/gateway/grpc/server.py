@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from math import ceil, inf
 from mmap import PAGESIZE
 from pathlib import Path
@@ -168,6 +169,7 @@ class GrpcPort:
             "max_send_message_length": -1,
             "max_metadata_size": _MAX_HEADER_BYTES,
             "absolute_max_metadata_size": _MAX_HEADER_BYTES,
+            "enable_channelz": 0,  # nothing reads these statistics of each call
             "so_reuseport": 1,  # shares the port with other gateways and with the replacement server
             "max_allowed_incoming_connections": self._allowed.main,
             "server_handshake_timeout_ms": int(limits.HEADER_TIMEOUT_SECONDS * 1e3),
@@ -216,6 +218,7 @@ class _Router:
         budget, seconds = service.max_body * BUDGET_BODIES, service.receive_seconds
         self._unary_gate, self._stream_gate = ReadGate(budget, seconds), ReadGate(budget, seconds)
         self._public_gate = ReadGate(service.max_body // 4, _PUBLIC_READ_SECONDS)
+        self._deadlines = _Deadlines()
         self._stream_idle_seconds = limits.IDLE_SECONDS
         self._idle_streams: set[asyncio.Timeout] = set()
         self.may_respond = asyncio.Event()
@@ -261,7 +264,8 @@ class _Router:
                     if self._calls[kind] > (limit := MAX_CALLS if kind == "protected" else MAX_PUBLIC_CALLS):
                         raise unavailable(f"too many concurrent gRPC calls; the limit is {limit}")
                     response = await handler(context, client)
-                    await self.may_respond.wait()
+                    if not self.may_respond.is_set():
+                        await self.may_respond.wait()
                     return response
                 except RequestError as error:
                     if not isinstance(error, InferenceError):
@@ -387,27 +391,30 @@ class _Router:
 
     async def _read_unary(self, context: Context, gate: ReadGate, memory: Reservation | None) -> bytes:
         """Receive the only request of a call within `serving.timeoutMs`, and reserve `memory` if it is large."""
-        seconds, is_receiving = self._service.receive_seconds, False
-
-        async def read(mark_complete: Callable[[], None]) -> bytes:
-            nonlocal seconds, is_receiving
+        seconds = self._service.receive_seconds
+        is_receiving = False
+        task = self._deadlines.start(seconds)
+        try:
+            if not gate.try_acquire(task):
+                await gate.wait(task)
             if gate is self._public_gate and seconds > _PUBLIC_READ_SECONDS:
                 seconds = _PUBLIC_READ_SECONDS
-                timeout.reschedule(asyncio.get_running_loop().time() + seconds)
+                self._deadlines.start(seconds)
             is_receiving = True
             if (raw := await self._receive(context)) is None:
                 raise bad_request("the call has no request message")
             is_receiving = False
             if memory is not None and len(raw) > INLINE_BYTES:
-                mark_complete()
+                gate.mark_complete(task)
                 await memory.acquire(len(raw))
             return raw
-
-        try:
-            async with asyncio.timeout(seconds) as timeout:
-                return await gate.run(read)
-        except TimeoutError:
-            raise request_timeout(seconds) if is_receiving else unavailable(_NO_MEMORY) from None
+        except asyncio.CancelledError:
+            if self._deadlines.has_expired(task) and task.uncancel() == 0:
+                raise request_timeout(seconds) if is_receiving else unavailable(_NO_MEMORY) from None
+            raise
+        finally:
+            self._deadlines.stop(task)
+            gate.release(task)
 
     async def _receive(self, context: Context) -> bytes | None:
         """Return the next message, or None at the end of the call's requests."""
@@ -514,6 +521,39 @@ class _Stream:
         return response
 
 
+class _Deadlines:
+    """Cancels tasks at their deadlines. They share one timer, because `asyncio.timeout` is costly for a small call."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._deadlines: dict[asyncio.Task[Any], float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, seconds: float) -> asyncio.Task[Any]:
+        """Set the deadline of the current task, and return that task."""
+        task = asyncio.current_task(self._loop)
+        assert task is not None
+        self._deadlines[task] = monotonic() + seconds
+        if self._timer is None:
+            self._timer = self._loop.call_later(_POLL_SECONDS, self._cancel_expired)
+        return task
+
+    def stop(self, task: asyncio.Task[Any]) -> None:
+        """Remove a task's deadline."""
+        self._deadlines.pop(task, None)
+
+    def has_expired(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether a task was cancelled for its deadline. Call this before `stop`."""
+        return task not in self._deadlines
+
+    def _cancel_expired(self) -> None:
+        now = monotonic()
+        for task in [task for task, deadline in self._deadlines.items() if deadline <= now]:
+            del self._deadlines[task]
+            task.cancel()
+        self._timer = self._loop.call_later(_POLL_SECONDS, self._cancel_expired) if self._deadlines else None
+
+
 class ReadGate:
     """Limits the memory of messages that are still arriving, by running a few reads at a time.
 
@@ -526,36 +566,52 @@ class ReadGate:
         """Stalled reads keep their slots once the process has grown by `max_growth` bytes in `window_seconds`."""
         self._max_growth = max_growth
         self._window_seconds = window_seconds
-        self._slots = asyncio.Semaphore(MAX_READS)
         self._holders: dict[object, float] = {}
         """When each read took its slot. Infinity marks a complete message that waits for memory."""
-        self._waiting = 0
+        self._waiting: dict[object, asyncio.Future[None]] = {}
+        """The queued reads, in order. A released slot goes to the first one, so none waits while a slot is free."""
         self._watchdog: asyncio.Task[None] | None = None
         self._baseline, self._baseline_expires = 0, 0.0
 
     async def run(self, read: Callable[[Callable[[], None]], Awaitable[Result]]) -> Result:
         """Await `read` in a slot. It calls its argument when the message is complete, and then keeps the slot."""
-        if self._slots.locked() and (self._watchdog is None or self._watchdog.done()):
+        holder = object()
+        try:
+            if not self.try_acquire(holder):
+                await self.wait(holder)
+            return await read(partial(self.mark_complete, holder))
+        finally:
+            self.release(holder)
+
+    def try_acquire(self, holder: object) -> bool:
+        """Take a slot if one is free."""
+        if len(self._holders) >= MAX_READS:
+            return False
+        self._holders[holder] = monotonic()
+        return True
+
+    def wait(self, holder: object) -> Awaitable[None]:
+        """Queue for a slot after `try_acquire` has failed. Call `release` even after a cancellation."""
+        if self._watchdog is None or self._watchdog.done():
             self._watchdog = asyncio.create_task(self._watch())
-        self._waiting += 1
-        try:
-            await self._slots.acquire()
-        finally:
-            self._waiting -= 1
+        self._waiting[holder] = granted = self._watchdog.get_loop().create_future()
+        return granted
 
-        def mark_complete() -> None:
-            if mark_complete in self._holders:
-                self._holders[mark_complete] = inf
+    def mark_complete(self, holder: object) -> None:
+        """Keep the slot of a message that has arrived, however long it waits for memory."""
+        if holder in self._holders:
+            self._holders[holder] = inf
 
-        self._holders[mark_complete] = monotonic()
-        try:
-            return await read(mark_complete)
-        finally:
-            self._release(mark_complete)
-
-    def _release(self, holder: object) -> None:
-        if self._holders.pop(holder, None) is not None:
-            self._slots.release()
+    def release(self, holder: object) -> None:
+        """Leave the queue, or pass the slot on."""
+        self._waiting.pop(holder, None)
+        if self._holders.pop(holder, None) is None or not self._waiting:
+            return
+        successor = next(iter(self._waiting))
+        granted = self._waiting.pop(successor)
+        self._holders[successor] = monotonic()
+        if not granted.cancelled():  # otherwise its task is about to release the slot
+            granted.set_result(None)
 
     async def _watch(self) -> None:
         while self._waiting:
@@ -567,7 +623,7 @@ class ReadGate:
             if after - self._baseline < self._max_growth:
                 cutoff = started if abs(after - before) < _PROGRESS_BYTES else started - _MAX_HOLD_SECONDS
                 for holder in [holder for holder, since in self._holders.items() if since <= cutoff]:
-                    self._release(holder)
+                    self.release(holder)
 
 
 def _read_private_bytes() -> int:
