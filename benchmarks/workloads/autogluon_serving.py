@@ -1,7 +1,7 @@
 """An imported AutoGluon predictor beside the persisted one: latency, throughput beside mosec, and memory.
 
-It installs AutoGluon into an environment of its own, trains two predictors, and caches them with their manifests and
-profiles. `--rounds 0` does only that.
+It installs AutoGluon into an environment of its own, trains three predictors, and caches them with their manifests and
+profiles. `--rounds 0` does only that. ONLY=three-fold-trees, five-folds or hundred-models selects one predictor.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from support.autogluon_predictors import REQUIREMENT, provide_autogluon
 from support.environments import CACHE
 
 CLIENTS = 16
+CHECKED_RECORDS = 100
 WARM = 1.0
 """Seconds of load before a measurement. One batch of the predictor takes a large part of that."""
 JSON = {"Content-Type": "application/json"}
@@ -63,7 +64,8 @@ def provide_manifest(recipe: str) -> Path:
     """Return the unedited manifest of `init`. It is written again if the importer has changed."""
     folder = provide_folder(recipe)
     root = Path(__file__).parents[2]
-    sources = [*root.glob("runtime/*/*/autogluon/*.py"), *root.glob("operator/*/*/importers/autogluon.py")]
+    package = root / "runtime/ensemble_runtime/integrations/autogluon"
+    sources = [*package.glob("conversion/*.py"), root / "operator/ensemble_operator/integrations/autogluon/importer.py"]
     importer = b"".join(file.read_bytes() for file in sorted(sources))
     manifest = folder / f"import-{hashlib.sha256(importer).hexdigest()[:10]}" / "ensemble.yaml"
     if not manifest.exists():
@@ -86,6 +88,13 @@ def build_request(url: str, recipe: str, count: int) -> Target:
     """Return a request with the first rows as JSON records."""
     records = json.loads(read_rows(recipe)[:count].to_json(orient="records"))
     return Target(url, JSON, json.dumps({"instances": records}).encode())
+
+
+def build_record_requests(url: str, recipe: str) -> Target:
+    """Return one request for each unseen row, as a JSON record."""
+    records = json.loads(read_rows(recipe).to_json(orient="records"))
+    first, *others = (json.dumps({"instances": [record]}).encode() for record in records)
+    return Target(url, JSON, first, others)
 
 
 @cache
@@ -123,7 +132,8 @@ def start_process() -> ProcessPoolExecutor:
 def serve_ensemble(recipe: str) -> Iterator[tuple[str, int]]:
     """Run `ensemblectl up`, and yield the URL of predictions and the pid."""
     port = free_port()
-    with closing(Server([*CLI, "up", str(provide_manifest(recipe)), "--port", str(port)], {})) as server:
+    command = [*CLI, "up", str(provide_manifest(recipe)), "--port", str(port), "--wait-for-profiles"]
+    with closing(Server(command, {})) as server:
         url = f"http://127.0.0.1:{port}/v1/models/churn:predict"
         server.first_answer(build_request(url, recipe, 1), 900)
         yield url, server.pid
@@ -165,9 +175,25 @@ def format_row(name: str, ours: list[float], theirs: list[float], target: float,
     return [name, f"{median(ours):,.1f}", f"{median(theirs):,.1f}", judged]
 
 
-def compare_speed(effort: Effort) -> list[list[str]]:
-    """Measure the latency and the throughput of the predictor with five folds."""
-    recipe = "five-folds"
+def compare_record(recipe: str, effort: Effort) -> list[list[str]]:
+    """Measure the latency of one JSON record."""
+    with start_process() as process:
+        expected = process.submit(predict_in_process, recipe, CHECKED_RECORDS).result()
+        with serve_ensemble(recipe) as (url, _):
+            requests = build_record_requests(url, recipe)
+            for body, probabilities in zip([requests.body, *requests.further_bodies], expected, strict=False):
+                require_same_results(Target(url, JSON, body), probabilities[None])
+            sides = {
+                "ours": latency(requests, effort.seconds),
+                "predictor": lambda: process.submit(time_in_process, recipe, 1, effort.seconds).result(),
+            }
+            results = alternate(sides, effort.rounds)
+    name = f"1 record without free text, {count_members(recipe)} tree models, ms"
+    return [format_row(name, results["ours"], results["predictor"], 0.1, at_most=True)]
+
+
+def compare_speed(recipe: str, effort: Effort) -> list[list[str]]:
+    """Measure the latency and the throughput."""
     with ExitStack() as stack:
         process = stack.enter_context(start_process())
         expected = process.submit(predict_in_process, recipe, 1000)
@@ -193,7 +219,13 @@ def compare_speed(effort: Effort) -> list[list[str]]:
         results = alternate(sides, effort.rounds)
     best_peer = max((results[name] for name in peers), key=median)
     return [
-        format_row("1 row, ms", results["ours 1"], results["predictor 1"], 0.1, at_most=True),
+        format_row(
+            f"1 row, {count_members(recipe)} fold models, ms",
+            results["ours 1"],
+            results["predictor 1"],
+            0.1,
+            at_most=True,
+        ),
         format_row("1,000 rows, ms", results["ours 1000"], results["predictor 1000"], 0.5, at_most=True),
         format_row(f"{CLIENTS} clients, rows/s (AutoGluon behind mosec)", results["ours"], best_peer, 5, at_most=False),
     ]
@@ -205,30 +237,32 @@ def measure_memory(pid: int) -> float:
     return sum(process.memory_full_info().pss for process in [root, *root.children(recursive=True)]) / 2**20
 
 
-def compare_memory() -> list[str]:
+def compare_memory(recipe: str, _: Effort) -> list[list[str]]:
     """Measure each side alone, after it has predicted 1,000 rows, so that neither shares libraries with the other."""
-    recipe = "hundred-models"
     with start_process() as process:
         expected = process.submit(predict_in_process, recipe, 1000).result()
         theirs = measure_memory(process.submit(os.getpid).result())
     with serve_ensemble(recipe) as (url, pid):
         require_same_results(build_request(url, recipe, 1000), expected)
         ours = measure_memory(pid)
-    return format_row(f"memory with {count_members(recipe)} fold models, MiB", [ours], [theirs], 2, at_most=True)
+    return [format_row(f"memory with {count_members(recipe)} fold models, MiB", [ours], [theirs], 2, at_most=True)]
 
 
 def compare(effort: Effort) -> Report:
-    """Measure both predictors."""
+    """Measure the predictors."""
+    comparisons = {"three-fold-trees": compare_record, "five-folds": compare_speed, "hundred-models": compare_memory}
+    recipes = [os.environ["ONLY"]] if os.environ.get("ONLY") else list(comparisons)
     if effort.rounds == 0:
-        for recipe in autogluon_predictors.RECIPES:
+        for recipe in recipes:
             with serve_ensemble(recipe):
                 progress(f"prepared {recipe}")
         sys.exit()
-    rows = [*compare_speed(effort), compare_memory()]
+    rows = [row for recipe in recipes for row in comparisons[recipe](recipe, effort)]
     return Report(
-        f"AutoGluon {version('autogluon.tabular')} on the table of examples/autogluon, with two stack levels. Speed: "
-        f"five folds of LightGBM, XGBoost, CatBoost and the torch MLP, and a random forest; the weighted ensemble uses "
-        f"{count_members('five-folds')} fold models. ensemblectl serves the manifest of `init` with `up`, and is timed "
+        f"AutoGluon {version('autogluon.tabular')} on the table of examples/autogluon, with two stack levels. The "
+        "record without free text has numbers, categories and a date, and goes to three folds of LightGBM, XGBoost "
+        "and CatBoost. The other timings use five folds of those and of the torch MLP, and a random forest. "
+        "ensemblectl serves the manifest of `init` with `up --wait-for-profiles`, and is timed "
         "over HTTP with JSON records. AutoGluon is persisted and timed in its process. mosec batches up to 16 "
         "requests, with one process or one per core, whichever is faster. wrk runs on the same cores. Medians of "
         f"{effort.rounds} alternating runs of {effort.seconds:g} s. Memory is the proportional set size of all "
@@ -241,5 +275,5 @@ def compare(effort: Effort) -> Report:
 if __name__ == "__main__":
     if find_spec("autogluon") is None:
         python = provide_autogluon() / "python"
-        os.execv(python, [python, *sys.argv])
+        os.execv(python, [python, *sys.orig_argv[1:]])
     main(compare, seconds=3)

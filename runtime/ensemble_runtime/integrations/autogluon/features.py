@@ -68,36 +68,36 @@ class FeatureGenerator:
         Raises:
             ModelInvalidError: The inputs lack a column.
         """
-        self._generator = content["generator"]
-        self._dtypes: Dtypes = content["dtypes"]
-        self._spellings: Mapping[str, Mapping[str, Any]] = content["spellings"]
+        self.generator = content["generator"]
+        self.dtypes: Dtypes = content["dtypes"]
+        self.spellings: Mapping[str, Mapping[str, Any]] = content["spellings"]
         self._float32_columns = frozenset(content["float32_columns"])
-        self.width = len(self._dtypes)
+        self.width = len(self.dtypes)
         by_name = {column.name: column for column in list_columns(inputs)}
-        missing = [name for name in self._generator.features_in if name not in by_name]
+        missing = [name for name in self.generator.features_in if name not in by_name]
         if missing:
             raise ModelInvalidError(f"the inputs lack the column '{missing[0]}'; run `ensemblectl init` again")
-        self._columns = [by_name[name] for name in self._generator.features_in]
+        self.columns = [by_name[name] for name in self.generator.features_in]
         # The generator casts integers and Booleans itself, but pandas cannot hold several UTC offsets in a column.
-        self._timestamps = [column for column in self._columns if column.type is ColumnType.TIMESTAMP]
+        self._timestamps = [column for column in self.columns if column.type is ColumnType.TIMESTAMP]
 
     def generate(self, inputs: Sequence[Array]) -> Array:
         """Return the matrix of features, (rows, width), for one array of each input."""
         return map_row_groups(self._generate_group, self._timestamps, inputs)[0]
 
     def _generate_group(self, inputs: Sequence[Array]) -> list[Array]:
-        return [to_matrix(self._generator.transform(self.build_frame(inputs)), self._dtypes)]
+        return [to_matrix(self.generator.transform(self.build_frame(inputs)), self.dtypes)]
 
     def build_frame(self, inputs: Sequence[Array]) -> Any:
         """Return the DataFrame that the generator receives."""
         tables = flatten_inputs(inputs)
-        return pandas.DataFrame({column.name: self._read(column, column.select(tables)) for column in self._columns})
+        return pandas.DataFrame({column.name: self._read(column, column.select(tables)) for column in self.columns})
 
     def _read(self, column: Column, elements: Array) -> Any:
         values = to_pandas(column, elements)
         if column.name in self._float32_columns:  # a column of two values is compared with one before it is cast
             return values.astype(np.float32)
-        spellings = self._spellings.get(column.name)
+        spellings = self.spellings.get(column.name)
         if spellings:
             values[:] = [spellings.get(value, value) for value in values]
         return values

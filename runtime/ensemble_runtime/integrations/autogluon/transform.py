@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Sequence
+
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.integrations.autogluon.fast_features import FastFeatures
 from ensemble_runtime.integrations.autogluon.features import FeatureGenerator
 from ensemble_runtime.integrations.autogluon.files import read_content
 from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
 from ensemble_runtime.transforms.base import BatchTransform, InvalidItemError, Tensors, TransformContext
+
+logger = logging.getLogger(__name__)
+
+
+def select_generator(reference: FeatureGenerator, inputs: Sequence[TensorSpec]) -> FastFeatures | FeatureGenerator:
+    """Return the fast path if it reproduces the predictor's generator, and otherwise that generator."""
+    try:
+        return FastFeatures(reference, inputs)
+    except Exception as error:  # another version of AutoGluon may lack an attribute, or reject a probe
+        logger.info("AutoGluon's feature generator runs for every batch: %s", summarize_error(error))
+        return reference
 
 
 class AutoGluonTransform(BatchTransform[AutoGluonOptions]):
@@ -18,13 +34,14 @@ class AutoGluonTransform(BatchTransform[AutoGluonOptions]):
         content = read_content(context.files["generator"], allow_pickle=True)  # the manifest is invalid without it
         if "generator" not in content:
             raise ModelInvalidError("`files.generator`: got a fold, expected the predictor's feature generator")
-        self._generator = FeatureGenerator(content, options.inputs)
+        reference = FeatureGenerator(content, options.inputs)
         (self._features,) = context.parts.inputs
-        if self._features.shape != (self._generator.width,):
+        if self._features.shape != (reference.width,):
             raise ModelInvalidError(
                 f"input '{self._features.name}': got shape {list(self._features.shape)}, expected "
-                f"[{self._generator.width}] from the feature generator; run `ensemblectl init` again"
+                f"[{reference.width}] from the feature generator; run `ensemblectl init` again"
             )
+        self._generator = select_generator(reference, options.inputs)
 
     def preprocess(self, inputs: Tensors) -> Tensors:
         """See `BatchTransform.preprocess`."""

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import yaml
 
-from support.autogluon_predictors import OLDEST, REQUIREMENT, provide_autogluon, provide_predictor
+from support.autogluon_predictors import OLDEST, REQUIREMENT, TRAINING, provide_autogluon, provide_predictor
 
 pytestmark = pytest.mark.timeout(900)
 TOLERANCE = 1e-5
@@ -93,6 +93,13 @@ def test_stacked_multiclass_predictor_matches_autogluon(tmp_path: Path) -> None:
     assert all(name.startswith("LinearModel") for name in list_fallbacks(messages)) and list_fallbacks(messages)
     assert spec["outputs"][0]["classes"] == ["10", "15", "20", "30"]  # AutoGluon has dropped the rare class 15
     workspace.assert_verified()
+
+
+@pytest.mark.parametrize(
+    "requirement", [pytest.param(REQUIREMENT, marks=pytest.mark.extended), pytest.param(OLDEST, marks=pytest.mark.slow)]
+)
+def test_fast_features_equal_those_of_the_generator_or_fall_back(tmp_path: Path, requirement: str) -> None:
+    Workspace(tmp_path, tmp_path, requirement).run("python", "-P", TRAINING.with_name("autogluon_features.py"))
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ def describe_columns(generator: Any, sample: Mapping[str, SampleColumn]) -> list
             example = DEFAULT_EXAMPLES[ColumnType.TIMESTAMP][0] + ("+00:00" if has_zone else "")
             columns.append(RequestColumn(name, ColumnType.TIMESTAMP, example))
         elif raw_type in ("object", "category"):
-            known = list(_find_known_values(generator, name))
+            known = list(find_known_values(generator, name))
             columns.append(_describe_objects(name, known, metadata.get_feature_types_special(name), sample.get(name)))
         else:
             raise ModelInvalidError(f"column '{name}': got the dtype {raw_type}, expected numbers, strings or dates")
@@ -77,20 +77,20 @@ def find_training_dtypes(generator: Any) -> dict[str, Any]:
     casts = (getattr(inner, "_type_map_real_opt", None) for inner in _walk(generator))
     dtypes = dict(next(filter(None, casts), {}))
     # Columns with two values are cast to int8. Their true value has the dtype of training.
-    for name, value in _find_true_values(generator).items():
+    for name, value in find_true_values(generator).items():
         dtypes[name] = pandas.Series([value]).dtype
     return dtypes
 
 
-def _find_true_values(generator: Any) -> dict[str, Any]:
+def find_true_values(generator: Any) -> dict[str, Any]:
     """Return, for each column that had two values, the one that becomes 1."""
     mappings = (getattr(inner, "_bool_features", None) for inner in _walk(generator))
     return dict(next(filter(None, mappings), {}))
 
 
-def _find_known_values(generator: Any, name: str) -> Iterator[Any]:
+def find_known_values(generator: Any, name: str) -> Iterator[Any]:
     """Yield the values of a column that a generator has recorded."""
-    true_values = _find_true_values(generator)
+    true_values = find_true_values(generator)
     if name in true_values:
         yield true_values[name]
     for inner in _walk(generator):
