@@ -38,6 +38,7 @@ from ensemble_operator.controller.policy.autoscaling import (
     choose_scale,
     estimate_gpus,
     limit_replicas,
+    limit_to_gateways,
     needs_larger_sizes,
     observe,
 )
@@ -73,16 +74,19 @@ class PodCounters(NamedTuple):
     seconds: float
     dropped: float
     pending: float
+    gateway_seconds: float = 0.0
+    """The mean CPU time of the pod's gateways. It stays 0 with a runtime that does not report it."""
 
     def follows(self, earlier: PodCounters) -> bool:
         """Return whether no total has decreased since an earlier poll, as they do when the runtime restarts."""
-        return self.time > earlier.time and all(a <= b for a, b in zip(earlier[:-1], self[:-1], strict=True))
+        totals = ("requests", "rows", "seconds", "dropped", "gateway_seconds")
+        return self.time > earlier.time and all(getattr(earlier, name) <= getattr(self, name) for name in totals)
 
 
 def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: EnsembleSpec, now: float) -> LoadSample:
     """Return an ensemble's load from the previous and the latest counters of each replica."""
     target = (spec.objective.p99_ms or math.inf) / 1000
-    rate = backlog = variance = requests = seconds = 0.0
+    rate = backlog = variance = requests = seconds = gateway_load = 0.0
     for before, after in pods:
         served, spent = after.requests - before.requests, after.seconds - before.seconds
         elapsed = after.time - before.time
@@ -94,7 +98,8 @@ def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: Ensemb
         backlog += rows * max(0.0, after.pending - served / elapsed * target) if is_queueing and served else 0.0
         variance += served * (rows / elapsed) ** 2
         requests, seconds = requests + served, seconds + spent
-    return LoadSample(now, rate, backlog, seconds > requests * target, math.sqrt(variance))
+        gateway_load += (after.gateway_seconds - before.gateway_seconds) / elapsed
+    return LoadSample(now, rate, backlog, seconds > requests * target, math.sqrt(variance), gateway_load)
 
 
 def measure_startup(pods: Sequence[ManagedPod]) -> float | None:
@@ -126,9 +131,11 @@ def _get_unit(spec: EnsembleSpec) -> str:
 
 def _describe_load(history: LoadHistory, startup: float, unit: str) -> str:
     slow = f"; replicas were slow and count at {history.efficiency:.0%}" if history.efficiency < 1 / _RATE_STEP else ""
+    needed = math.ceil(history.gateway_replicas)
+    gateways = f"; the gateways' CPU time needs {needed} replicas" if needed > 1 else ""
     return (
         f"{history.rate or 0:,.1f} {unit} arrive, and the demand is {history.demand:,.1f} with the recent peak, "
-        f"queues, and bursts during a start-up of {startup:.0f} s{slow}"
+        f"queues, and bursts during a start-up of {startup:.0f} s{slow}{gateways}"
     )
 
 
@@ -211,7 +218,8 @@ class Autoscaler:
             async with free:
                 url = f"{make_pod_url(pod, self._port)}/ensemble/load"
                 document = await fetch_pod_json(session, url, _MAX_RESPONSE_BYTES)
-            values = [float(document[name]) for name in PodCounters._fields[1:]]
+            values = [float(document[name]) for name in ("requests", "rows", "seconds", "dropped", "pending")]
+            values.append(float(document.get("gateway_seconds", 0)))
             if not all(0 <= value < _MAX_COUNTER for value in values):
                 raise ValueError(f"invalid counters: {values}")
         except Exception as error:  # whatever a pod responds must not stop the polling
@@ -262,6 +270,7 @@ class Autoscaler:
                 message = "no replica on the available devices meets spec.objective.p99Ms, so the scale stays as it is"
                 state.report = replace(state.report, reason="TargetUnreachable", message=message)
             return None
+        options = limit_to_gateways(options, state.history)
         hpa = hpas.get((record.namespace, record.name))
         scale, cause, reason, message = self._decide(state, spec, options, hpa, has_sample=bool(pairs))
         is_new = scale not in (options.scale, state.report.target)
@@ -302,6 +311,8 @@ class Autoscaler:
             return scale, cause, "NoLoadData", "a ready pod does not report its load, so no capacity is released"
         if not scale.idle and state.history.demand > options.get_capacity(scale):
             message = f"the demand exceeds the {options.get_capacity(scale):,.0f} {_get_unit(spec)} of {scale}"
+            if state.history.gateway_replicas > scale.replicas:
+                message += "; the gateways are a bottleneck, so raise spec.serving.gateways"
             return scale, cause, "ScalingLimited", message
         if settings.idle is not None and not options.idle_devices:
             return scale, cause, "Active", "`idle` has no effect: the ensemble does not have both GPU and CPU plans"

@@ -201,10 +201,12 @@ def _list_cell_states(url: str) -> list[str]:
         return []
 
 
-def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) -> RuntimeConfig:
-    """Build the runtime configuration; unless the manifest sets `gateways`, derive it from the plan."""
+def local_runtime_config(
+    prepared: PlanningInput, plan: Plan, listen: Listen, *, is_binary: bool = False
+) -> RuntimeConfig:
+    """Build the runtime configuration; unless the manifest sets `gateways`, `count_required_gateways` derives it."""
     config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
-    needed = count_required_gateways(prepared.ensemble.spec, plan)
+    needed = count_required_gateways(prepared.ensemble.spec, plan, is_binary=is_binary)
     if needed == 1 or config.serving.gateways is not None:
         return config
     gateways = min(needed, _spare_cores(plan), _MAX_SHARED_MEMORY_BYTES // shared_memory_bound(config))

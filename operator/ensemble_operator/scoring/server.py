@@ -87,7 +87,7 @@ def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[Plannin
         return prepared, measured.plan
     plan, spec = _solve(prepared), manifest.ensemble.spec
     is_given = profiles or manifest.profiles or any("batch_sizes" in m.model_fields_set for m in spec.members)
-    is_small = queue_rows(local_runtime_config(prepared, plan, Listen())) >= 8 * _LARGE_BATCH
+    is_small = queue_rows(local_runtime_config(prepared, plan, Listen(), is_binary=True)) >= 8 * _LARGE_BATCH
     if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
         return prepared, plan
     members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
@@ -158,7 +158,8 @@ class OfflineServer:
         prepared, self.plan = make_plan(manifest, profiles)
         self.spec = prepared.ensemble.spec
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
-        config = local_runtime_config(prepared, self.plan, Listen(host=_HOST, port=find_free_port(_HOST)))
+        listen = Listen(host=_HOST, port=find_free_port(_HOST))
+        config = local_runtime_config(prepared, self.plan, listen, is_binary=True)
         # The runtime dies with the thread that starts it, and the caller's thread may be short-lived.
         parent = ThreadPoolExecutor(1, "ensemble-runtime")
         log = LogForwarder()

@@ -186,7 +186,7 @@ def test_load_endpoint_counts_served_rows_but_not_invalid_requests(served: Any) 
             wire.receive()
 
     load = served.get("/v2/ensemble/load").json
-    assert load.pop("seconds") > 0
+    assert load.pop("seconds") > 0 and load.pop("gateway_seconds") >= 0
     assert load == {"requests": 1, "rows": 2, "dropped": 0, "pending": 0}
 
 

@@ -61,6 +61,8 @@ class Bed(Cluster):
     def __init__(self, *bodies):
         super().__init__(*bodies)
         self.now, self.rows, self.response, self.starts_pods = 0.0, 0.0, None, True
+        self.gateway_cost = None
+        """A gateway's CPU seconds per row. None stands for a runtime that does not report its CPU time."""
         self.runner = asyncio.Runner()
         self.runner.run(self._listen())
         self.restart()
@@ -68,6 +70,8 @@ class Bed(Cluster):
     async def _listen(self):
         async def load(_):
             counters = {"requests": self.rows, "rows": self.rows, "seconds": 0, "dropped": 0, "pending": 0}
+            if self.gateway_cost is not None:
+                counters["gateway_seconds"] = self.rows * self.gateway_cost
             return web.Response(text=self.response or json.dumps(counters))
 
         app = web.Application()
@@ -176,6 +180,22 @@ def test_scales_up_at_once_and_down_after_the_window(start):
     decisions = bed.status["autoscaling"]["decisions"]
     assert (decisions[0]["reason"], decisions[-1]["reason"]) == ("ScaledUp", "ScaledDown")
     assert [event["message"] for event in bed.events("ScaledUp", "ScaledDown")] == [d["message"] for d in decisions]
+
+
+def test_saturated_gateway_adds_replicas_although_the_devices_are_idle(start):
+    bed = start(autoscaled(maxDevices=2))
+    (first,) = bed.pods()
+    bed.gateway_cost = 1 / 50
+
+    bed.run(30)
+    assert bed.pods() == [first]
+    bed.run(50)
+    assert bed.shapes() == {"1 GPU": 2} and bed.reason() == "Active"
+    assert "gateways" in bed.events("ScaledUp")[0]["message"]
+    bed.run(100)
+    assert bed.reason() == "ScalingLimited"
+    bed.run(10, 2 * WINDOW)
+    assert bed.pods() == [first]
 
 
 def test_steady_load_causes_no_writes(start):

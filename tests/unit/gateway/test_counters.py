@@ -15,7 +15,7 @@ from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health
 from ensemble_runtime.gateway.errors import FailureReason
 from ensemble_runtime.gateway.protocol import metadata as documents
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS, RequestCounters
-from ensemble_runtime.gateway.telemetry.prometheus import read_process_usage, render_metrics
+from ensemble_runtime.gateway.telemetry.prometheus import read_gateway_seconds, read_process_usage, render_metrics
 
 CELL = CellStatus("gpu-0", "a", 4, "Ready", os.getpid(), 1, 10, 30, 0.5, 2, "GPU-1 at 0000:01:00.0")
 HEALTH = Health(True, "", (CELL,), {"gateway": os.getpid()}, {"a": 3})
@@ -86,6 +86,12 @@ def test_statistics_include_cell_counters(configure: Callable[..., RuntimeConfig
     (cell,) = stats["cells"]
     assert (cell["name"], cell["execution_count"], cell["inference_count"]) == ("a@gpu-0", 10, 30)
     assert cell["compute_infer"] == {"count": 10, "ns": 500_000_000}
+
+
+def test_gateway_seconds_are_the_mean_of_the_running_gateways() -> None:
+    processes = {"gateway": os.getpid(), "gateway-2": os.getpid(), "gateway-3": 2**30, "combiner": os.getppid()}
+    before = read_gateway_seconds(HEALTH)
+    assert 0 < before <= read_gateway_seconds(replace(HEALTH, processes=processes)) <= read_gateway_seconds(HEALTH)
 
 
 def test_process_usage_is_read_or_none_after_exit() -> None:

@@ -36,6 +36,8 @@ _SIZE_TOLERANCE = 1.1
 """Sizes within this factor of the best count as equally efficient."""
 _SIZING_LOAD = 0.5
 """Load of the smallest scale at which other sizes are solved. None can win below `1 / max(_SIZE_LOADS)`."""
+_GATEWAY_UTILIZATION = 0.7
+"""The share of a core that a gateway should use. A saturated one leaves requests in its sockets, where none counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +76,8 @@ class LoadSample:
     """Whether the mean latency exceeded the target."""
     noise: float = 0.0
     """The standard deviation of `rate` under Poisson arrivals. The goodput already allows for that much variation."""
+    gateway_load: float = 0.0
+    """The cores that a replica uses for each of its gateways, summed over the replicas that report them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +107,8 @@ class LoadHistory:
     slow_samples: int = 0
     efficiency: float = 1.0
     """The fraction of their predicted goodput that the replicas achieve."""
+    gateway_loads: tuple[tuple[float, float], ...] = ()
+    """Like `rates`, for `LoadSample.gateway_load`."""
 
     @classmethod
     def start(cls, now: float, settings: Autoscaling) -> LoadHistory:
@@ -122,6 +128,11 @@ class LoadHistory:
     def peak_demand(self) -> float:
         """The rate to choose the replica size for."""
         return self.peaks[0][1] / self.efficiency if self.peaks else 0.0
+
+    @property
+    def gateway_replicas(self) -> float:
+        """The replicas that the gateways' CPU time needs, whatever their number of devices."""
+        return self.gateway_loads[0][1] / _GATEWAY_UTILIZATION if self.gateway_loads else 0.0
 
 
 def observe(
@@ -171,7 +182,20 @@ def observe(
         peaks=_push_maximum(history.peaks, now, demand, _SIZE_WINDOWS * window),
         slow_samples=slow_samples,
         efficiency=efficiency,
+        gateway_loads=_push_maximum(history.gateway_loads, now, sample.gateway_load, window),
     )
+
+
+def limit_to_gateways(options: ScalingOptions, history: LoadHistory) -> ScalingOptions:
+    """Return the options with no goodput above the share of the demand that one replica's gateways can handle.
+
+    The limit comes from the peaks of the window, and not from the latest CPU time per row. That time rises when the
+    load falls, because requests no longer share wake-ups.
+    """
+    if history.gateway_replicas <= 1 or not history.demand:
+        return options
+    limit = history.demand / history.gateway_replicas
+    return replace(options, goodput={devices: min(rate, limit) for devices, rate in options.goodput.items()})
 
 
 def _push_maximum(

@@ -36,7 +36,7 @@ from ensemble_runtime.gateway.protocol import metadata
 from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
 from ensemble_runtime.gateway.service import InferenceService
-from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, render_metrics
+from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, read_gateway_seconds, render_metrics
 from ensemble_runtime.gateway.ui import build_status, load_page, read_first_row
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
@@ -283,6 +283,7 @@ class Endpoints:
         """Return the cumulative counters from which the operator's autoscaler derives the arrival rate."""
         counters = self._service.counters
         failed = counters.failed
+        health = self._service.pipeline.health()
         load = {
             "requests": counters.succeeded,
             "rows": counters.rows,
@@ -290,7 +291,8 @@ class Endpoints:
             "dropped": sum(
                 failed[x] for x in (FailureReason.REJECTED, FailureReason.TIMED_OUT, FailureReason.CANCELED)
             ),
-            "pending": self._service.pipeline.health().in_flight + len(self._service.queue.entries),
+            "pending": health.in_flight + len(self._service.queue.entries),
+            "gateway_seconds": read_gateway_seconds(health),
         }
         return _json_response(load)
 

@@ -231,6 +231,13 @@ def render_metrics(pipeline: Pipeline[Any], counters: RequestCounters, clients: 
     return generate_latest(registry)
 
 
+def read_gateway_seconds(health: Health) -> float:
+    """Return the mean CPU seconds of the running gateways, with all their threads."""
+    usages = [read_process_usage(pid) for role, pid in health.processes.items() if role.startswith("gateway")]
+    seconds = [usage[1] for usage in usages if usage is not None]
+    return sum(seconds) / max(1, len(seconds))
+
+
 def read_process_usage(pid: int) -> tuple[int, float] | None:
     """Return a process's resident bytes and CPU seconds from /proc, or None if it has exited."""
     folder = Path("/proc") / str(pid)

@@ -11,6 +11,7 @@ from ensemble_operator.controller.policy.autoscaling import (
     LoadSample,
     ScalingOptions,
     choose_scale,
+    limit_to_gateways,
     list_replica_sizes,
     observe,
 )
@@ -25,7 +26,7 @@ def replay(rates, options=ONE_SIZE, settings=SETTINGS, startup=30.0, **sample):
     history, scales = LoadHistory.start(0.0, settings), []
     for step, rate in enumerate(rates, 1):
         history = observe(history, LoadSample(5.0 * step, rate, **sample), options, settings, startup)
-        scales.append(choose_scale(history, options, settings))
+        scales.append(choose_scale(history, limit_to_gateways(options, history), settings))
         options = replace(options, scale=scales[-1], is_settled=scales[-1] == options.scale)
     return scales
 
@@ -64,6 +65,16 @@ def test_slow_replicas_are_added_to_but_not_without_limit():
     counts = [scale.replicas for scale in replay([90] * 400, is_slow=True)]
 
     assert counts[0] == 1 and counts[-1] == max(counts) == 4
+
+
+def test_busy_gateways_get_more_replicas_and_not_larger_ones():
+    assert replay([300] * 20, TWO_SIZES, gateway_load=0.5)[-1] == Scale(1, 4)
+    assert replay([300] * 20, TWO_SIZES, gateway_load=6.0)[-1] == Scale(9, 1)
+
+
+def test_gateway_time_per_row_of_a_falling_load_adds_no_replica():
+    assert set(replay([90] * 5 + [1] * 20, gateway_load=1.0)) == {Scale(2, 1)}
+    assert set(replay([0] * 5, gateway_load=1.0)) == {Scale(1, 1)}
 
 
 def test_size_follows_the_load_only_if_the_devices_are_obtainable():

@@ -43,6 +43,7 @@ SPEC = {
     "inputs": [{"name": "x", "datatype": "FP32", "shape": [4]}],
     "outputs": [{"name": "y", "datatype": "FP32", "shape": [3]}],
 }
+TABLE = SPEC["inputs"][0] | {"columns": ["a", "b", "c", "d"]}
 RECORD = EnsembleRecord("u", "n", "digits", "t", 3, False, json.dumps(SPEC), "{}")
 NOW, LATER = "2026-01-01T00:00:00Z", "2026-01-01T00:01:00Z"
 
@@ -101,6 +102,9 @@ def conditions(written):
     ("rate", "says", "expected"),
     [
         (29_000, {}, None),
+        (29_000, {"inputs": [TABLE]}, "1 gateway can read about 10,989 rows/s as JSON records; set serving.gateways"),
+        (29_000, {"inputs": [TABLE], "objective": {"requestRows": 8}}, None),
+        (5_000, {"serving": {"grpcPort": 8001}}, "1 gateway can read about 2,000 rows/s over gRPC; set serving"),
         (100_000, {}, "1 gateway can read about 30,000 rows/s; set serving.gateways to 4, each with its own core"),
         (100_000, {"serving": {"gateways": 4}}, None),
         (100_000, {"objective": {"requestRows": 8}}, None),
