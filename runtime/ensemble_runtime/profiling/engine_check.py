@@ -88,7 +88,7 @@ def _group_members(members: Sequence[Member], files: Mapping[str, FetchedModel])
     for member in (member for member in members if member.can_fuse):
         file, model_format = files[member.name], member.model.format
         architecture = architecture_hash(verified_path(file), model_format) or file.sha256
-        groups.setdefault((architecture, model_format, member.precision, member.prepare), []).append(member)
+        groups.setdefault((architecture, *member.fusion_key), []).append(member)
     return [group[:_MAX_GROUP_SIZE] for group in groups.values() if len(group) > 1]
 
 
