@@ -1,8 +1,8 @@
 """Reads the body of an inference request.
 
 Binary tensors after a small JSON header stream straight into the lease through a `BodyReader`, as does a file for
-the transforms. Any other body is collected in a `BodyBuffer` and parsed first, and its tensors then pass through the
-same reader.
+the transforms. Small JSON that arrives at once is parsed in place. Any other body is collected in a `BodyBuffer` and
+parsed first, and its tensors then pass through the same reader.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from ensemble_runtime.gateway.service import InferenceService
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
 _SNIFFED_BYTES = 64
+_OPENING_BRACE = ord("{")
 _NO_BYTES = memoryview(b"")
 
 
@@ -205,13 +206,25 @@ class BodyBuffer:
             raise payload_too_large(self._service.max_body)
         self._append(data, size)
 
-    def parse_file_start(self, start: memoryview | bytes) -> InferRequest | None:
-        """Return the request if these first bytes are those of a file of known size, which needs no buffer.
+    def parse_start(self, start: memoryview | bytes) -> tuple[InferRequest, memoryview | bytes] | None:
+        """Return the request and the first bytes of its tensors, if a body that starts so needs no buffer.
+
+        That is a small JSON body that has arrived at once, or a file of known size.
 
         Raises:
-            RequestError: The ensemble cannot take the file, or a query parameter is invalid.
+            RequestError: The JSON or a query parameter is invalid, or the ensemble cannot take the file.
         """
-        return None if self._length is None else self._parse_file(start, self._length)
+        is_complete_and_small = self._length == len(start) <= INLINE_BYTES
+        if is_complete_and_small and self._json_bytes is None and start[0] == _OPENING_BRACE:
+            parser = self._service.parser
+            request = parser.parse_v1(start) if self._is_v1 else parser.parse(start)
+            if request.binary_bytes:
+                raise _size_mismatch(request, 0)
+            return request, b""
+        if self._length is None or self._service.parse_file is None:
+            return None
+        file_request = self._parse_file(start, self._length)
+        return None if file_request is None else (file_request, start)
 
     def has_image(self) -> bool:
         """Return whether the body is a JPEG or PNG file."""
@@ -221,11 +234,8 @@ class BodyBuffer:
         """Return whether parsing the body would block the event loop."""
         return len(self._data) > INLINE_BYTES
 
-    def parse(self, has_image: bool) -> tuple[InferRequest, memoryview]:
+    def parse(self) -> tuple[InferRequest, memoryview]:
         """Return the request and the bytes of its binary tensors. This has no side effects, so a thread may run it.
-
-        Args:
-            has_image: The result of `has_image`.
 
         Raises:
             RequestError: The body is invalid.
@@ -238,7 +248,7 @@ class BodyBuffer:
         parser = self._service.parser
         if self._json_bytes == 0:
             request = self._parse_raw(body)
-        elif has_image:
+        elif self.has_image():
             request = parser.parse_image(body, self._query or {}, is_v1=self._is_v1)
         elif self._is_v1:
             request = parser.parse_v1(body)

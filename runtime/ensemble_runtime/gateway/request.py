@@ -42,11 +42,11 @@ logger = logging.getLogger(__name__)
 class Phase(Enum):
     """The phases of a request, in order. A request skips those that it does not need.
 
-    It starts in one of the first three, and only WAITING_FOR_MEMORY leads back to an earlier phase.
+    It starts in one of the first two, and only WAITING_FOR_MEMORY leads back to an earlier phase.
     """
 
     DETECTING_FORMAT = auto()
-    """The ensemble accepts files, and the first bytes will show whether the body is one."""
+    """The first bytes will show whether the body needs a buffer."""
     READING_JSON = auto()
     """The small JSON header of a binary request is arriving."""
     BUFFERING = auto()
@@ -72,6 +72,7 @@ class Phase(Enum):
 
 
 # Every request passes these phases, and a global is read several times faster than an attribute of an enum.
+_DETECTING_FORMAT = Phase.DETECTING_FORMAT
 _READING_JSON = Phase.READING_JSON
 _BUFFERING = Phase.BUFFERING
 _READING_TENSORS = Phase.READING_TENSORS
@@ -148,7 +149,7 @@ class InferenceCall:
             self._phase = _READING_JSON
             self._buffer = None
         else:
-            self._phase = _BUFFERING if service.parse_file is None else Phase.DETECTING_FORMAT
+            self._phase = _DETECTING_FORMAT
             self._buffer = BodyBuffer(service, length, json_bytes, query, is_v1)
         self._request: InferRequest | None = None
         self._template: ResponseTemplate | None = None
@@ -205,6 +206,8 @@ class InferenceCall:
                 if parsed is not None:
                     request, self._template, tensors = parsed
                     self._request_lease(request, tensors)
+            elif phase is _DETECTING_FORMAT and data:
+                self._detect_format(data)
             elif phase is _READING_TENSORS:
                 self._reader.feed_tensors(data)
             elif phase is _BUFFERING:
@@ -213,8 +216,6 @@ class InferenceCall:
                     self._wait_for_memory(data)
             elif phase in _WAITING_PHASES:
                 self._reader.hold(data)
-            elif phase is Phase.DETECTING_FORMAT and data:
-                self._detect_format(data)
         except Exception as error:
             self._fail(_to_request_error(error, "process a request body"))
 
@@ -228,7 +229,7 @@ class InferenceCall:
         try:
             if phase is _READING_TENSORS:
                 self._finish_inputs()
-            elif phase is _BUFFERING or phase is Phase.DETECTING_FORMAT:
+            elif phase is _BUFFERING or phase is _DETECTING_FORMAT:
                 self._parse_buffer()
             elif phase is _READING_JSON:
                 raise bad_request("the body is shorter than Inference-Header-Content-Length")
@@ -303,14 +304,16 @@ class InferenceCall:
 
     def _detect_format(self, data: memoryview | bytes) -> None:
         assert self._buffer is not None
-        request = self._buffer.parse_file_start(data)
-        if request is None:
+        parsed = self._buffer.parse_start(data)
+        if parsed is None:
             self._phase = _BUFFERING
             self.feed(data)
-        else:
-            self._buffer = None
+            return
+        request, tensors = parsed
+        self._buffer = None
+        if request.hint is not None:
             self._service.log_hint(request)
-            self._request_lease(request, data)
+        self._request_lease(request, tensors)
 
     def _wait_for_memory(self, data: memoryview | bytes) -> None:
         self._phase = Phase.WAITING_FOR_MEMORY
@@ -323,11 +326,11 @@ class InferenceCall:
         assert buffer is not None
         has_image = buffer.has_image()
         if not has_image and not buffer.is_large():
-            self._accept_parsed(*buffer.parse(has_image))
+            self._accept_parsed(*buffer.parse())
             return
         self._phase = Phase.PARSING
         executor = self._service.file_executor if has_image else None
-        parsing = asyncio.get_running_loop().run_in_executor(executor, buffer.parse, has_image)
+        parsing = asyncio.get_running_loop().run_in_executor(executor, buffer.parse)
         parsing.add_done_callback(self._on_parsed)
 
     def _on_parsed(self, parsing: asyncio.Future[tuple[InferRequest, memoryview]]) -> None:
@@ -339,7 +342,7 @@ class InferenceCall:
             self._fail(_to_request_error(error, "decode a request body"))
 
     def _accept_parsed(self, request: InferRequest, tensors: memoryview) -> None:
-        if request.hint is not None and request.image is None:
+        if request.image is None:
             self._service.log_hint(request)
         if self._request_lease(request, tensors):
             self._finish_inputs()

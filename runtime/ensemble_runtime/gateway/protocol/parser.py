@@ -231,7 +231,7 @@ class RequestParser:
             request = self._map_fields(self._read_columns(document["inputs"]))
         return self._add_parameters(request, document)
 
-    def parse_v1(self, raw: memoryview) -> InferRequest:
+    def parse_v1(self, raw: bytes | memoryview) -> InferRequest:
         """Parse a request of the V1 protocol. It may have the same `parameters` as a V2 request.
 
         Raises:
