@@ -504,6 +504,8 @@ class InferenceCall:
         if template is not None and not template.is_large:
             response = template.fill(self._lease) if outcome is COMPLETE else None
             self._deliver(request, outcome, finished, response or self._encode(request, outcome))
+        elif outcome is COMPLETE and (response := self._encoder.encode_plain(request, self._lease)):
+            self._deliver(request, outcome, finished, response)
         elif outcome.answered and self._encoder.needs_thread(request, self._lease):
             encoding = asyncio.get_running_loop().run_in_executor(None, self._encode, request, outcome)
             encoding.add_done_callback(partial(self._on_encoded, request, outcome, finished))

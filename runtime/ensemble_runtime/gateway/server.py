@@ -171,15 +171,7 @@ async def serve(
             app = build_app(service, ui_port=True) if is_ui else build_metrics_app(service)
             ports.append(HttpPort(service, app, HeaderParser((), 0), closing, allowed.side, allowed.max_age_seconds))
             await ports[-1].start(listeners.at(name, config.listen, number), context if is_ui else None)
-    targets = []
-    for model in (config.name, f"{config.name}/versions/{config.version}"):
-        targets += [f"/v2/models/{model}/infer", f"/v1/models/{model}:predict"]
-    header_parser = HeaderParser(
-        targets if config.shard is None else (SHARD_INFER_PATH,),
-        service.max_body,
-        service.authorization,
-        service.clients,
-    )
+    header_parser = HeaderParser(_list_targets(config), service.max_body, service.authorization, service.clients)
     ports.append(HttpPort(service, build_app(service), header_parser, closing, allowed.main, allowed.max_age_seconds))
     if on_loaded is not None:
         on_loaded()
@@ -198,6 +190,16 @@ async def serve(
             await asyncio.to_thread(service.prediction_log.close, config.serving.drain_ms / 1e3 + 1)
         if service.tracer is not None:
             await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
+
+
+def _list_targets(config: RuntimeConfig) -> list[str]:
+    """Return the paths that the fast lane serves."""
+    if config.shard is not None:
+        return [SHARD_INFER_PATH]
+    targets = []
+    for model in (config.name, f"{config.name}/versions/{config.version}"):
+        targets += [f"/v2/models/{model}/infer", f"/v1/models/{model}:predict"]
+    return targets
 
 
 def _create_service(pipeline: Pipeline[Any], tables: GatewayTables | None, gateway: int) -> InferenceService:

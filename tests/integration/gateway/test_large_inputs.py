@@ -30,7 +30,7 @@ class StagingGate:
             assert self.release.wait(TIMEOUT)
             write(staged)
 
-        monkeypatch.setattr(staging, "_INLINE_COPY_BYTES", 0)
+        monkeypatch.setattr(staging, "INLINE_COPY_BYTES", 0)
         monkeypatch.setattr(StagedInputs, "write", held)
 
 

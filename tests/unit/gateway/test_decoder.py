@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.dispatch.port import COMPLETE
 from ensemble_runtime.gateway.body import BodyReader
 from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.gateway.protocol import matching, packing
@@ -158,7 +159,8 @@ def decode_odd_requests(configure: Configure, seed: int) -> list[tuple[Request, 
 
 
 @pytest.mark.lengthy
-def test_every_form_gives_the_same_rows(configure: Configure) -> None:
+def test_every_form_gives_the_same_rows(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packing, "_MAX_PADDED_BYTES", 100)  # some texts are then padded in the arena
     for seed in range(100):
         random = Random(seed)
         service = create_service(configure, draw_inputs(random))
@@ -225,3 +227,19 @@ def test_cache_of_matches_is_bounded() -> None:
     for number in range(3 * matching.MAX_CACHED_MATCHES):
         assert matcher.match(dict.fromkeys(["a", "b", f"extra {number}"], field)).names == (["a", "b"],)
         assert 0 < len(matcher) <= matching.MAX_CACHED_MATCHES
+
+
+@pytest.mark.parametrize("revision", [None, "r2"])
+def test_plain_v1_response_equals_the_general_one(configure: Configure, revision: str | None) -> None:
+    service = create_service(configure, [NAMED])
+    service.use_pipeline(service.pipeline, revision)
+    lease = SimpleNamespace(output=lambda _: np.array([[0.1, 0.9]], np.float32))
+    for body in (b'{"instances": [{"a": 1, "b": 2}]}', b'{"inputs": {"a": [1], "b": [2]}}'):
+        request = service.parser.parse_v1(body)
+        assert (
+            service.encoder.encode_plain(request, lease).body == service.encoder.encode(request, COMPLETE, lease).body
+        )
+    with_hint = b'{"inputs": {"unnamed": [[1, 2]]}}'
+    with_members = b'{"inputs": {"a": 1, "b": 2}, "parameters": {"return_members": true}}'
+    for body in (with_hint, with_members):
+        assert service.encoder.encode_plain(service.parser.parse_v1(body), lease) is None

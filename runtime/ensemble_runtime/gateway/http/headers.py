@@ -166,10 +166,9 @@ class HeaderParser:
         if self._clients is not None and (client := self._clients.find(fields.get_single(b"authorization"))) is None:
             return None
         is_v1 = fields.url.startswith(b"/v1/")
-        json_bytes = None if is_v1 else fields.get_single(b"inference-header-content-length")
         headers = RequestHeaders(
             length=int(length),
-            json_bytes=None if json_bytes is None else parse_length(json_bytes.decode("latin-1")),
+            json_bytes=None if is_v1 else fields.get_json_bytes(),
             keep_alive=parser.should_keep_alive(),
             encoding=negotiate_encoding(b",".join(fields.values.get(b"accept-encoding", ())).decode("latin-1")),
             client=client,
@@ -214,6 +213,10 @@ class _HeaderCollector:
 
     def on_message_complete(self) -> None:
         self.body = True
+
+    def get_json_bytes(self) -> int | None:
+        value = self.get_single(b"inference-header-content-length")
+        return None if value is None else parse_length(value.decode("latin-1"))
 
     def get_single(self, name: bytes) -> bytes | None:
         if not (values := self.values.get(name)):

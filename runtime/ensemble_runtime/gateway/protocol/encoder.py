@@ -90,7 +90,7 @@ class ResponseEncoder:
         self._regions = regions
         self._model = {"model_name": config.name, "model_version": config.version}
         self._specs = outputs or config.combined_outputs
-        self._classes = tuple(encode_class_names(spec) for spec in self._specs)
+        self._classes = tuple(map(encode_class_names, self._specs))
         self._types = tuple(np.dtype(spec.numpy) for spec in self._specs)
         self._members = tuple(member.name for member in config.members if not member.shadow)
         rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
@@ -103,8 +103,11 @@ class ResponseEncoder:
         }
         """Names of the outputs whose rule is undefined for negative values."""
         self._is_bf16 = tuple(spec.datatype is Datatype.BF16 for spec in self._specs)
-        self._max_inline_rows = min(_count_inline_rows(spec) for spec in self._specs)
+        self._max_inline_rows = min(map(_count_inline_rows, self._specs))
         """A response with this many rows in all its outputs is small, whichever outputs they are."""
+        self._plain_output = None if outputs else _find_plain_output(self._specs)
+        """The name of the first output, if orjson can serialize it straight from the arena."""
+        self._plain_suffix = b',"parameters":%b}' % orjson.dumps(self._revision) if self._revision else b"}"
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
         """Return a template if the request and the outcome determine the whole response except its tensors."""
@@ -154,6 +157,18 @@ class ResponseEncoder:
         if request.v1_key is not None:
             return self._encode_v1(request.v1_key, request, outcome, lease)
         return self._encode_outputs(request, outcome, lease)
+
+    def encode_plain(self, request: InferRequest, lease: Lease) -> Response | None:
+        """Return the response to a complete V1 request for one small numeric output. Any other needs `encode`."""
+        if request.v1_key is None or request.id or request.hint or request.rows > self._max_inline_rows:
+            return None
+        if self._plain_output is None or len(request.outputs) != 1 or request.outputs[0].name != self._plain_output:
+            return None
+        rows = np.ascontiguousarray(lease.output(0), self._types[0])
+        values = orjson.dumps(rows, option=orjson.OPT_SERIALIZE_NUMPY)
+        if values.find(b"null") >= 0:  # NaN is an error
+            return None
+        return json_response(b'{"%b":%b%b' % (request.v1_key.encode(), values, self._plain_suffix))
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """Return whether encoding would block the event loop, which is mostly the case for large JSON."""
@@ -318,6 +333,11 @@ class ResponseEncoder:
             document["parameters"] = parameters
         document["outputs"] = entries
         return orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY)
+
+
+def _find_plain_output(specs: Sequence[TensorSpec]) -> str | None:
+    first = specs[0]
+    return first.name if first.fixed and first.datatype not in ENCODED_TYPES else None
 
 
 def _count_inline_rows(spec: TensorSpec) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import cycle
 from math import hypot, inf, nan
 from typing import Any
@@ -25,6 +26,9 @@ MAX_INLINE_PARSED_TEXTS = 256
 """Parsing this many timestamps takes one or two milliseconds."""
 _MAX_VALUES = 65_536
 """Packing this many values holds the GIL for about a millisecond at a time."""
+_MAX_PADDED_BYTES = 65_536
+"""Larger texts are padded only in the arena, because padding multiplies the memory of a queued request."""
+_CACHED_LENGTHS = 16
 
 STRUCT_CODES = {
     Datatype.BOOL: "?",
@@ -43,7 +47,7 @@ _VERBATIM_TYPES = frozenset((ColumnType.STRING.value, ColumnType.CATEGORY.value)
 """In these columns, a string is its own spelling."""
 
 PackedInput = bytes | list[bytes]
-"""The bytes of a numeric input, or unpadded texts. Padding would multiply the memory of a queued request."""
+"""An input in the arena's format, or its unpadded texts."""
 
 
 def write_packed(inputs: Sequence[PackedInput], lease: Lease) -> None:
@@ -61,6 +65,7 @@ class NumberPacker:
 
     def __init__(self, spec: TensorSpec) -> None:
         self._code = STRUCT_CODES.get(spec.datatype)
+        self._compile = lru_cache(_CACHED_LENGTHS)(lambda count: struct.Struct(f"<{count}{self._code}").pack)
         check = TypedInputCheck(spec)
         self._screen = check.screen if check.columns else None
 
@@ -72,7 +77,7 @@ class NumberPacker:
             return None
         numbers = [nan if value is None else value for value in values]
         try:
-            packed = struct.pack(f"<{len(numbers)}{self._code}", *numbers)
+            packed = self._compile(len(numbers))(*numbers)
         except (struct.error, OverflowError):
             return None
         if hypot(*numbers) == inf:  # unlike a sum, the norm of an infinity and a NaN is infinite
@@ -90,24 +95,38 @@ class TextPacker:
         self._types = [column_type.value for column_type in spec.column_types or ()]
         self._max_values = min(_MAX_VALUES, INLINE_COPY_BYTES // spec.itemsize)
         parsed_columns = len(TypedInputCheck(spec).columns)
+        self._is_verbatim = not parsed_columns
+        self._compile = lru_cache(_CACHED_LENGTHS)(lambda count: struct.Struct(f"{spec.itemsize}s" * count).pack)
         if parsed_columns:
             max_rows = MAX_INLINE_PARSED_TEXTS // parsed_columns
             self._max_values = min(self._max_values, max_rows * len(self._types))
 
-    def pack(self, values: Sequence[Any]) -> list[bytes] | None:
+    def pack(self, values: Sequence[Any]) -> PackedInput | None:
         """Return the texts of whole rows, given their values in row-major order."""
-        if len(values) > self._max_values:
+        count = len(values)
+        if count > self._max_values:
             return None
         try:
-            if self._types:
-                values = [
-                    value if type(value) is str and column_type in _VERBATIM_TYPES else spell_value(value, column_type)
-                    for value, column_type in zip(values, cycle(self._types))
-                ]
-            joined = "\0".join(values).encode()
+            joined = self._join(values).encode()
         except (TypeError, ValueError, OverflowError):
             return None
         texts = joined.split(b"\0")
-        has_nul = len(texts) != len(values)
+        has_nul = len(texts) != count
         is_too_long = len(joined) > self._max_bytes and max(map(len, texts)) > self._max_bytes
-        return None if has_nul or is_too_long else texts
+        if has_nul or is_too_long:
+            return None
+        return texts if count * self._max_bytes > _MAX_PADDED_BYTES else self._compile(count)(*texts)
+
+    def _join(self, values: Sequence[Any]) -> str:
+        """Return the spellings, separated by NUL."""
+        if self._is_verbatim:
+            try:
+                return "\0".join(values)
+            except TypeError:  # a null or a number, which only a column's type can spell
+                if not self._types:
+                    raise
+        spellings = [
+            value if type(value) is str and column_type in _VERBATIM_TYPES else spell_value(value, column_type)
+            for value, column_type in zip(values, cycle(self._types))
+        ]
+        return "\0".join(spellings)
