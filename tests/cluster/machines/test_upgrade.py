@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from support.releases import PREVIOUS_RELEASE, extract_release, read_upgrade_command
-from support.testbed import images
+from support.testbed import enclosure, images
 from support.testbed.cluster import OPERATORS, Cluster
 from support.testbed.machines import Machines
 from support.testbed.operating import is_ready
 from support.testbed.processes import wait_for
+from support.testbed.release_images import replace_project
 from support.testbed.served import READY_SECONDS, Served
 from support.wheels import build_wheel
 
@@ -29,18 +30,17 @@ def previous_revision(machines: Machines, cluster: Cluster, tmp_path: Path) -> I
     """Install the previous release with its default tags, and return the number of that Helm revision."""
     source = extract_release(PREVIOUS_RELEASE, tmp_path / "previous")
     wheel = build_wheel(tmp_path, source)
-    operator = images.provide_with_wheel(images.OPERATOR, wheel, f"{images.OPERATOR}-{PREVIOUS_RELEASE}")
-    runtime = images.provide_with_wheel(images.RUNTIME, wheel, f"{images.RUNTIME}-{PREVIOUS_RELEASE}")
-    machines.nodes["node-1"].load(operator)
-    machines.nodes["node-1"].tag(f"{images.OPERATOR}-{PREVIOUS_RELEASE}", f"{OPERATOR}:{OLD}")
+    _, operator, runtime = enclosure.archives()[:3]
+    archive = tmp_path / "image.tar"
+    replace_project(operator, wheel, f"{OPERATOR}:{OLD}", archive)
+    machines.nodes["node-1"].load(archive)
+    replace_project(runtime, wheel, f"{RUNTIME}:{OLD}-onnx", archive)
     for node in machines.nodes.values():
-        node.load(runtime)
-        node.tag(f"{images.RUNTIME}-{PREVIOUS_RELEASE}", f"{RUNTIME}:{OLD}-onnx")
+        node.load(archive)
         node.tag(images.RUNTIME, f"{RUNTIME}:{NEW}-onnx")
         node.tag(images.OPERATOR, f"{OPERATOR}:{NEW}")
         node.tag(images.OPERATOR, f"{RUNTIME}:broken")  # it has the runtime, but cannot load the models
-    operator.unlink()
-    runtime.unlink()
+    archive.unlink()
     chart = str(source / "charts" / "ensembles")
     output = cluster.chart.helm(
         "upgrade", cluster.chart.release, chart, "--set-string", f"nodeSelector.{OPERATORS}=yes", *WAIT

@@ -97,29 +97,6 @@ def provide_python_base(name: str, prefix: Path) -> None:
     _run("buildah", "commit", "--rm", container, name)
 
 
-def provide_with_wheel(base: str, wheel: Path, name: str) -> Path:
-    """Return the archive of a project image in which another wheel replaces the project. It needs no network.
-
-    Raises:
-        ImageError: A tool failed.
-    """
-    with _building():
-        container = _run("buildah", "from", "--pull-never", base).strip()
-        try:
-            root = Path(_run("buildah", "mount", container).strip())
-            (packages,) = root.glob("opt/ensembles/lib/*/site-packages")
-            for folder in list(packages.glob("ensemble*")):
-                shutil.rmtree(folder)
-            shutil.unpack_archive(wheel, packages, "zip")
-            _run("buildah", "commit", container, name)
-        finally:
-            _run("buildah", "rm", container)
-        archive = wheel.with_name(f"{_to_file_name(name)}.tar")
-        _run("buildah", "push", "--quiet", name, f"docker-archive:{archive}:{name}")
-        _run("buildah", "rmi", name)
-        return archive
-
-
 def provide(images: tuple[Image, ...], say: Callable[[str], None]) -> list[Path]:
     """Build what has changed; the archives that nodes load.
 
