@@ -238,14 +238,12 @@ class ProfilingManager:
         now: float,
     ) -> list[Object]:
         """Return the ModelProfiles from a finished pod, or record a failure if it produced none."""
-        message = pod.ended.message if pod.ended else pod.problem or "the pod exited without a termination message"
+        message = _get_final_message(pod)
         try:
             profiles = parse_profiles(message)
         except ValueError:
             profiles = ()
         if not profiles:
-            if pod.problem is not None and pod.problem.startswith(RUNTIME_TOO_OLD):
-                message = pod.problem
             is_background = wanted is not None and wanted[1].known
             (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
             return []
@@ -261,6 +259,14 @@ class ProfilingManager:
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
+
+
+def _get_final_message(pod: ManagedPod) -> str:
+    """Return the results or the error of a finished pod."""
+    problem = pod.problem or "the pod exited without a termination message"
+    if pod.ended is None or problem.startswith(RUNTIME_TOO_OLD):
+        return problem
+    return pod.ended.message
 
 
 def _build_objects(request: ProfilingRequest, missing: MissingProfile, settings: PodSettings) -> list[Object]:

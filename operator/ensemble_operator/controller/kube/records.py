@@ -468,6 +468,11 @@ def _container_problem(container: Body) -> str | None:
     reason = (waiting if pending else end).get("reason") or "Error"
     if end["exitCode"] == VerificationError.exit_code:
         reason = "VerificationFailed"
+    return _describe_exit(container, end, reason)
+
+
+def _describe_exit(container: Body, end: Body, reason: str) -> str:
+    """Return the reason of a container's failure, with the relevant part of its termination message."""
     if rejection := _UNKNOWN_TO_RUNTIME.search(end.get("message") or ""):
         details = " ".join(rejection[0].split())
         return _format_reason({"reason": RUNTIME_TOO_OLD, "message": details})

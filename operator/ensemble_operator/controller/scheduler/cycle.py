@@ -17,6 +17,7 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Preemption
 from ensemble_operator.controller.decision import (
+    Blocker,
     BlockReason,
     ClusterIndex,
     ClusterOverview,
@@ -93,6 +94,7 @@ from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.usage import PriorityClass
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
+from ensemble_operator.manifests.revision import SpecRevision, VersionId
 from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
@@ -205,19 +207,15 @@ class _SchedulingCycle:
         digests = self._resolve_digests(record.namespace, spec)
         hashes = self._cache.get_hashes(record, spec, digests) if len(digests) == len(spec.members) else None
         selector = self._build_selector(record)
-        if (unsupported := selector.check_pinned_image(spec, hashes)) is not None:
-            return Draft(Decision()).block(BlockReason.OLD_RUNTIME, unsupported)
-        if change := selector.find_breaking_change(spec, hashes[1] if hashes else None):
-            message = f"spec: {change}, which would break clients of the endpoint and needs another ensemble"
-            return Draft(Decision()).block(BlockReason.INVALID, message)
+        if blocker := _check_against_served(selector, spec, hashes):
+            return Draft(Decision()).block(blocker.reason, blocker.message)
         selection = selector.select(spec, digests, hashes)
 
         # 3. Find its devices and profiles.
         outcome = Outcome.PLAN_ONLY if spec.mode is Mode.PLAN_ONLY else Outcome.SERVE
         draft, context = self._survey(record, selection, outcome)
         if selection.rollout.pod_revision is None:
-            unknown = ", ".join(member.name for member in spec.members if member.name not in digests)
-            return draft.block(BlockReason.WAITING, f"the digest of {unknown} is not known yet")
+            return draft.block(BlockReason.WAITING, _describe_unknown_digests(spec, digests))
         is_running = selection.has_served or any(pod.serving for pod in self._pods.by_owner[record.uid])
         if context.is_profiling and not is_running and not selection.spec.devices.simulated:
             return draft.block(BlockReason.WAITING, "waiting for profiles")
@@ -711,6 +709,23 @@ class _SchedulingCycle:
         )
         needs_cycle = self._needs_cycle or any(decision.scaling.is_sizing for decision in self._decisions.values())
         return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle)
+
+
+def _check_against_served(
+    selector: VersionSelector, spec: EnsembleSpec, hashes: tuple[VersionId, SpecRevision] | None
+) -> Blocker | None:
+    """Return why a valid spec cannot follow the one that has served."""
+    if unsupported := selector.check_pinned_image(spec, hashes):
+        return Blocker(BlockReason.OLD_RUNTIME, unsupported)
+    if change := selector.find_breaking_change(spec, hashes[1] if hashes else None):
+        message = f"spec: {change}, which would break clients of the endpoint and needs another ensemble"
+        return Blocker(BlockReason.INVALID, message)
+    return None
+
+
+def _describe_unknown_digests(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
+    unknown = ", ".join(member.name for member in spec.members if member.name not in digests)
+    return f"the digest of {unknown} is not known yet"
 
 
 def _list_autoscaled(cluster: ClusterIndex, cache: SchedulerCache) -> set[str]:

@@ -69,6 +69,9 @@ class Condition:
     message: str = ""
 
 
+_UP_TO_DATE = Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")
+
+
 def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
     """Derive the kstatus conditions from the others: UpToDate and, while it is False, Reconciling or Stalled."""
     by_type = {condition.type: condition for condition in conditions}
@@ -83,7 +86,7 @@ def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
     if degraded.reason == "ApiError":
         return _out_of_date(degraded, stalled=False)
     if progressing.status == "False" and progressing.reason in _STEADY_REASONS:
-        return [Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")]
+        return [_UP_TO_DATE]
     cause = degraded if degraded.status == "True" and degraded.message else progressing
     return _out_of_date(cause, stalled=progressing.status == "False" and progressing.reason in _STALLED_REASONS)
 
@@ -206,7 +209,6 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
     plans, generation, is_current = decision.placement.plans, view.record.generation, _is_current_spec_serving(view)
     devices = {(device.node, device.name) for plan in plans.values() for device in plan.devices}
     stored = before.get("conditions") or ()
-    is_up_to_date = any(c.type is ConditionType.UP_TO_DATE and c.status == "True" for c in conditions)
     written = {
         "observedGeneration": generation,
         "conditions": serialize_conditions(conditions, stored, generation, now, is_current=is_current),
@@ -216,7 +218,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "rollout": _rollout_status(view)
         if decision.rollout.version and decision.is_accepted
         else before.get("rollout"),
-        "runtime": compute_runtime_status(decision, view.changes, is_up_to_date=is_up_to_date),
+        "runtime": compute_runtime_status(decision, view.changes, is_up_to_date=_UP_TO_DATE in conditions),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
@@ -356,8 +358,7 @@ def _profiled_condition(decision: Decision) -> Condition:
     failed = [m for m in decision.profiling.missing if m.last_error is not None]
     if failed:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.last_error}" for m in failed)
-        is_too_old = _extract_reason(failed[0].last_error or "") == RUNTIME_TOO_OLD
-        return Condition(kind, "False", RUNTIME_TOO_OLD if is_too_old else "ProfilingFailed", message)
+        return Condition(kind, "False", _get_failure_reason(failed[0]), message)
     stuck = [m for m in decision.profiling.missing if m.problem is not None]
     if stuck:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
@@ -368,6 +369,11 @@ def _profiled_condition(decision: Decision) -> Condition:
     if awaited := _describe_profiling_wait(decision):
         return Condition(kind, "False", "AwaitingNodes", awaited)
     return Condition(kind, "False", "Profiling", f"profiling {waits}")
+
+
+def _get_failure_reason(failed: MissingProfile) -> str:
+    is_too_old = _extract_reason(failed.last_error or "") == RUNTIME_TOO_OLD
+    return RUNTIME_TOO_OLD if is_too_old else "ProfilingFailed"
 
 
 def _describe_profiling_wait(decision: Decision) -> str | None:
