@@ -54,22 +54,27 @@ def collect_needs(spec: EnsembleSpec, destination: str) -> Needs:
     """Return the needs of an ensemble whose local files move to `destination`. No file is downloaded or loaded."""
     sources = dict(find_sources(spec))
     formats = [format_info(source.format) for source in sources.values()]
-    uris = [destination if source.uri.startswith("file://") else source.uri for source in sources.values()]
-    if spec.serving.prediction_log is not None:
-        uris.append(spec.serving.prediction_log.uri)
-
-    extras = {info.extra for info in formats}
-    extras |= {transform.parse_options().extra for transform in spec.transforms or ()}
-    extras |= {STORE_EXTRAS.get(uri.partition("://")[0]) for uri in uris}
     has_gpu_member = any(DeviceKind.GPU in spec.get_device_kinds(member) for member in spec.members)
     return Needs(
         sources=sources,
         models={field: read_trained_model(spell(field), source, fetch=False) for field, source in sources.items()},
-        extras=frozenset(extra for extra in extras if extra and extra != "runtime"),
+        extras=_list_extras(spec, destination),
         variant="full" if any(info.image == "full" for info in formats) else "onnx",
         may_use_gpus=has_gpu_member and spec.can_use_gpus,
         plugins=_find_plugins(spec),
     )
+
+
+def _list_extras(spec: EnsembleSpec, destination: str) -> frozenset[str]:
+    sources = [source for _, source in find_sources(spec)]
+    uris = [destination if source.uri.startswith("file://") else source.uri for source in sources]
+    if spec.serving.prediction_log is not None:
+        uris.append(spec.serving.prediction_log.uri)
+
+    extras = {format_info(source.format).extra for source in sources}
+    extras |= {transform.parse_options().extra for transform in spec.transforms or ()}
+    extras |= {STORE_EXTRAS.get(uri.partition("://")[0]) for uri in uris}
+    return frozenset(extra for extra in extras if extra and extra != "runtime")
 
 
 def _find_plugins(spec: EnsembleSpec) -> frozenset[str]:

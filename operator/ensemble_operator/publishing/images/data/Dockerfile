@@ -35,6 +35,7 @@ RUN set -eu; \
     echo /opt/project > /opt/ensembles/lib/python{python}/site-packages/ensemblectl.pth; \
     stdlib=$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))'); \
     python -m compileall -q -x '/(tests?|site-packages)/' /opt/project "$stdlib"; \
+    python -m ensemble_runtime.engines.trees.compiler || echo "the trees keep their other engines"; \
     ensemble-runtime --help > /dev/null
 USER 65532:65532
 EXPOSE 8000
