@@ -45,6 +45,7 @@ SLOW: Providers = {
     "nnunet": provide_nnunet,
     "ultralytics": provide_exports,
     "ray": third_party.provide_ray,
+    "gcsfs": third_party.provide_gcsfs,
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
     "xgboost-2": third_party.provide_xgboost_2,

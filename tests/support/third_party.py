@@ -29,6 +29,11 @@ def provide_ray() -> Path:
     return provide_environment(RAY) / "python"
 
 
+def provide_gcsfs() -> Path:
+    """Return a Python that has the client of Google Cloud Storage and this checkout."""
+    return provide_environment("gcsfs==2026.12.0") / "python"
+
+
 def provide_spark() -> Path:
     """Return a Python that has PySpark and this checkout."""
     return provide_environment(SPARK) / "python"

@@ -21,6 +21,7 @@ from urllib3.exceptions import HTTPError, InvalidHeader, MaxRetryError, NewConne
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.util.filesystems import StorageError, resolve_filesystem
 from ensemble_runtime.util.filesystems import redact_uri as redact_uri
+from ensemble_runtime.util.logs import redact_passwords
 
 READ_TIMEOUT_SECONDS = 60.0
 """A download fails if the server sends nothing for this long."""
@@ -100,7 +101,7 @@ def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
     except Exception as error:  # each file system raises the errors of its own client library
         if getattr(error, "status_code", None) in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):  # set by Azure's SDK
             raise PermissionError from None
-        cause = str(error).strip().partition("\n")[0]
+        cause = redact_passwords(str(error).strip().partition("\n")[0])
         raise ModelUnavailableError(f"model {redact_uri(uri)}: {type(error).__name__}: {cause}") from error
 
 

@@ -15,6 +15,7 @@ from typing import IO, Any
 
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.installation import suggest_extras
+from ensemble_runtime.util.logs import redact_passwords
 
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "abfss")
 STORE_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
@@ -60,8 +61,11 @@ def resolve_filesystem(uri: str, expected: str = "a path", **options: bool) -> t
     scheme, is_uri, _ = uri.partition("://")
     if not is_uri:
         return fsspec.filesystem("file"), os.path.abspath(uri)  # noqa: PTH100  # links keep their names
+    # Unlike the other clients, gcsfs ignores the proxy variables by default.
+    needs_proxy = _EXTRAS.get(scheme) == "gcs" and any(name.lower().endswith("_proxy") for name in os.environ)
+    session = {"session_kwargs": {"trust_env": True}} if needs_proxy else {}
     try:
-        filesystem, path = fsspec.core.url_to_fs(uri, **options)
+        filesystem, path = fsspec.core.url_to_fs(uri, **options, **session)
     except ImportError as error:
         hint = suggest_extras(STORE_EXTRAS[scheme]) if scheme in STORE_EXTRAS else str(error)
         raise StorageError(f"{redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}") from error
@@ -87,7 +91,7 @@ def storage_errors(where: str) -> Iterator[None]:
     except Exception as error:
         cause = getattr(error, "strerror", None) or type(error).__name__ + ": " + str(error).strip().partition("\n")[0]
         name = redact_uri(where) if "://" in where else where
-        raise StorageError(f"{name}: {cause}; check the location and the permissions") from error
+        raise StorageError(f"{name}: {redact_passwords(cause)}; check the location and the permissions") from error
 
 
 def publish(filesystem: Any, content: IO[bytes], path: str) -> None:

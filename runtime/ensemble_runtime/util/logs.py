@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import sys
 from datetime import UTC, datetime
 
 _STANDARD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_URL_CREDENTIALS = re.compile(r"(?<=://)[^\s/:\"]{0,256}:[^\s/\"]{1,4096}@")
+
+
+def redact_passwords(text: str) -> str:
+    """Remove the user and the password from the URLs in a message. Libraries quote the proxy's URL in their errors."""
+    return _URL_CREDENTIALS.sub("***@", text)
 
 
 class JsonFormatter(logging.Formatter):
@@ -24,7 +31,7 @@ class JsonFormatter(logging.Formatter):
         entry |= {key: value for key, value in vars(record).items() if key not in _STANDARD}
         if record.exc_info:
             entry["exception"] = self.formatException(record.exc_info)
-        return json.dumps(entry, default=str)
+        return redact_passwords(json.dumps(entry, default=str))
 
 
 def log_to_stderr(level: str, formatter: logging.Formatter | None = None) -> None:

@@ -6,13 +6,14 @@ import subprocess
 from pathlib import Path
 
 
-def certificate(folder: Path, name: str, *alternatives: str) -> tuple[Path, Path]:
+def certificate(folder: Path, name: str, *alternatives: str, extension: str = "") -> tuple[Path, Path]:
     """A new certificate and its key, in the same two files of the folder each time.
 
     Args:
         folder: It is made if there is none.
         name: Of the server.
         alternatives: Names and addresses besides, e.g. ``IP:127.0.0.1``.
+        extension: Another X.509 extension.
     """
     folder.mkdir(exist_ok=True)
     files = folder / "tls.crt", folder / "tls.key"
@@ -21,6 +22,8 @@ def certificate(folder: Path, name: str, *alternatives: str) -> tuple[Path, Path
     command += ["-subj", f"/CN={name}", "-out", str(fresh[0]), "-keyout", str(fresh[1])]
     if alternatives:
         command += ["-addext", f"subjectAltName={','.join(alternatives)}"]
+    if extension:
+        command += ["-addext", extension]
     subprocess.run(command, check=True, capture_output=True)
     for new, file in zip(fresh, files, strict=True):
         new.replace(file)

@@ -20,6 +20,7 @@ from kubernetes.aio.config import load_incluster_config, load_kube_config
 from ensemble_operator.controller.kube.resources import BY_KIND, LEASES, PODS, Resource
 from ensemble_operator.manifests.labels import MANAGER
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.logs import redact_passwords
 
 _IN_CLUSTER = "KUBERNETES_SERVICE_HOST"
 _PAGE_SIZE = 500
@@ -47,7 +48,7 @@ class KubeError(EnsembleError):
     """The API server rejected a request or stayed unreachable."""
 
     def __init__(self, message: str, status: int) -> None:
-        super().__init__(message)
+        super().__init__(redact_passwords(message))  # an admission error may quote a pod's variables
         self.status = status
         """The HTTP status, or 0 if there was no response."""
 

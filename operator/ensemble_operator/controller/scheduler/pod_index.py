@@ -39,7 +39,8 @@ class PodIndex:
             by_namespace[key[0]].append(pod)
             if pod.uid in state.stuck_pods:
                 self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
-        self.held_devices = [device for pod in self.all for device in pod.devices]
+        running = (pod for pod in self.all if not managed[self.keys[pod.uid]].has_ended)
+        self.held_devices = [device for pod in running for device in pod.devices]
         namespaces = {namespace for namespace, _ in state.ensembles}
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""

@@ -199,3 +199,18 @@ def test_scoring_job_fetches_a_private_file_only_if_it_is_pinned() -> None:
     assert "secretName" not in json.dumps(job["metadata"])
     with pytest.raises(ManifestError, match="sha256"):
         build_job(with_transform({"uri": "https://m/split.py", "secretName": "token"}))
+
+
+@pytest.mark.parametrize("kinds", [["GPU"], ["CPU"], ["GPU", "CPU"]])
+@pytest.mark.parametrize(("cores", "replicas"), [(1, 1), (8, 1), (8, 3)])
+def test_all_replicas_fit_the_cpu_quota(kinds: list[str], cores: int, replicas: int) -> None:
+    body = with_transform(devices={"kinds": kinds}, replicas=replicas)
+    hard = {"hard": {"requests.cpu": str(cores)}}
+    quota = make_object("ResourceQuota", "cores", spec=hard, status=hard | {"used": {"requests.cpu": "0"}})
+    profiles = profile(), profile("cpu-1", 100), transform_profile(body, 0.05)
+    decision = decide(body, quota, with_cores(node("node", gpus=4), 128), *profiles)
+
+    assert len(decision.placement.plans) == replicas
+    _, pod = render(body, decision)
+    share = 1000 * cores // replicas
+    assert share - 1000 < parse_quantity(get_requests(pod)["cpu"], per=1000) <= share
