@@ -265,7 +265,7 @@ class EnsembleSpec(Schema):
     def can_use_gpus(self) -> bool:
         """Whether any member may run on a GPU."""
         is_allowed = DeviceKind.GPU in self.devices.effective_kinds
-        return is_allowed and any(DeviceKind.GPU in member.device_kinds for member in self.members)
+        return is_allowed and any(DeviceKind.GPU in self.get_device_kinds(member) for member in self.members)
 
     @property
     def _models_by_field(self) -> dict[str, ModelSource]:

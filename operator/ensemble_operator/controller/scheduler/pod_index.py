@@ -8,6 +8,7 @@ from ensemble_operator.controller.decision import ClusterState, ObjectKey
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
+from ensemble_operator.inventory.device import Device
 from ensemble_runtime.config import DeviceKind
 
 
@@ -24,6 +25,8 @@ class PodIndex:
         """Namespace and name by UID."""
         self.by_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         """By the UID of their ensemble."""
+        self.held_devices: list[Device] = []
+        """The devices of the pods that have not ended."""
         self.stuck_slots: set[Slot] = set()
         """The devices of pods that are still terminating after their deadline."""
         by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
@@ -37,10 +40,10 @@ class PodIndex:
             self.keys[pod.uid] = key
             self.by_owner[pod.owner].append(pod)
             by_namespace[key[0]].append(pod)
+            if not managed[key].has_ended:
+                self.held_devices += pod.devices
             if pod.uid in state.stuck_pods:
                 self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
-        running = (pod for pod in self.all if not managed[self.keys[pod.uid]].has_ended)
-        self.held_devices = [device for pod in running for device in pod.devices]
         namespaces = {namespace for namespace, _ in state.ensembles}
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""

@@ -129,7 +129,12 @@ def place_share(
     else:
         gpus |= {gpu.gpu_slot: (gpu, ()) for gpu in _list_free_gpus(request, ledger)}
     kinds = {(gpu.type, gpu.memory_bytes): gpu for gpu, _ in gpus.values()}
-    scores = {node: request.constraints.score_preference(ledger.nodes[node]) for node, _ in gpus}
+
+    def rank_slot(slot: tuple[str, str]) -> tuple[bool, int, int]:
+        node, _ = slot
+        _, shares = gpus[slot]
+        return not shares, -request.constraints.score_preference(ledger.nodes[node]), siblings.get(node, 0)
+
     for compact in (True, False):
         plans = {kind: plan for kind, gpu in kinds.items() if (plan := _plan(request, gpu, solve, compact=compact))}
         loads = {kind: _to_load(request, plan) for kind, plan in plans.items()}
@@ -138,9 +143,7 @@ def place_share(
             for slot, (gpu, shares) in gpus.items()
             if (gpu.type, gpu.memory_bytes) in loads
         }
-        ranked = sorted(
-            rank_gpus(options), key=lambda slot: (not gpus[slot][1], -scores[slot[0]], siblings.get(slot[0], 0))
-        )
+        ranked = sorted(rank_gpus(options), key=rank_slot)
         # The packing model ignores batching, with which a replica that is alone sustains much more.
         alone = [
             slot

@@ -123,7 +123,9 @@ def _count_quota_cores(demand: Demand, problem: Problem, devices: int, pods: Seq
     millis = total // max(1, replicas) - overhead
 
     if demand.spec.can_use_gpus and any(device.kind is DeviceKind.GPU for device in problem.devices):
-        has_cpu_members = any(DeviceKind.GPU not in member.device_kinds for member in demand.spec.members)
+        has_cpu_members = any(
+            DeviceKind.GPU not in demand.spec.get_device_kinds(member) for member in demand.spec.members
+        )
     else:
         has_cpu_members = DeviceKind.CPU in demand.constraints.kinds
     if not has_cpu_members:
