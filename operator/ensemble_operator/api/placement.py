@@ -237,14 +237,12 @@ class Placement(Schema):
         PodResources(),
         description="Requests and limits of every container. They override the planned values; GPUs are not allowed.",
     )
-    env: Annotated[tuple[EnvVar, ...], distinct("name")] | None = optional(
+    env: Annotated[tuple[EnvVar, ...], Field(max_length=MAX_VARIABLES), distinct("name")] | None = optional(
         "Environment variables, as in Kubernetes. The Helm value `placementPolicy` limits them.",
-        max_length=MAX_VARIABLES,
         json_schema_extra=keyed_list("name"),
     )
-    volumes: Annotated[tuple[Volume, ...], distinct("name")] | None = optional(
+    volumes: Annotated[tuple[Volume, ...], Field(max_length=MAX_VOLUMES), distinct("name")] | None = optional(
         "Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim or emptyDir.",
-        max_length=MAX_VOLUMES,
         json_schema_extra=keyed_list("name"),
     )
     volume_mounts: tuple[VolumeMount, ...] | None = optional(

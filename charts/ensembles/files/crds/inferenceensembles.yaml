@@ -2482,7 +2482,7 @@ spec:
                         type: object
                   env:
                     description: Environment variables, as in Kubernetes. The Helm value `placementPolicy` limits them.
-                    maxLength: 64
+                    maxItems: 64
                     type: array
                     x-kubernetes-list-map-keys:
                     - name
@@ -2559,7 +2559,7 @@ spec:
                       - name
                   volumes:
                     description: 'Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim or emptyDir.'
-                    maxLength: 16
+                    maxItems: 16
                     type: array
                     x-kubernetes-list-map-keys:
                     - name
