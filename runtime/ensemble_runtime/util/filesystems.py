@@ -62,7 +62,7 @@ def resolve_filesystem(uri: str, expected: str = "a path", **options: bool) -> t
     if not is_uri:
         return fsspec.filesystem("file"), os.path.abspath(uri)  # noqa: PTH100  # links keep their names
     # Unlike the other clients, gcsfs ignores the proxy variables by default.
-    needs_proxy = _EXTRAS.get(scheme) == "gcs" and any(name.lower().endswith("_proxy") for name in os.environ)
+    needs_proxy = scheme in ("gs", "gcs") and any(name.lower().endswith("_proxy") for name in os.environ)
     session = {"session_kwargs": {"trust_env": True}} if needs_proxy else {}
     try:
         filesystem, path = fsspec.core.url_to_fs(uri, **options, **session)
