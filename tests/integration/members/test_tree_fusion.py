@@ -12,6 +12,7 @@ from threadpoolctl import threadpool_limits
 
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.backends.base import default_cpu_device
+from ensemble_runtime.backends.trees import xgboost
 from ensemble_runtime.backends.trees.features import FeatureTable
 from ensemble_runtime.commands.profiling import ProfileRequest
 from ensemble_runtime.commands.table import PROFILE
@@ -134,6 +135,22 @@ def test_other_engines_serve_if_they_are_pinned_or_numba_is_missing(pinned, tmp_
     assert_predicts(fused, models)
     assert not calls["add_up"]
     assert "WARNING" not in caplog.text
+
+
+def test_small_folds_without_an_engine_are_merged_only_if_their_thresholds_match(tmp_path, monkeypatch):
+    monkeypatch.setattr(walk, "MIN_CACHED_BYTES", 2**30)
+    models = [train("XGBoost", table) for table in TABLES[:2]]
+    group = load_group("XGBoost", models, tmp_path, engines=Engines(disable=("*.onnxruntime", "*.bitmask")))
+    fused, engines = fuse(group)
+    assert engines == [MERGED]
+    assert_predicts(fused, models)
+
+    def read_as_less_or_equal(*arguments, read=xgboost._read_tree):
+        tree = read(*arguments)
+        return replace(tree, threshold=np.nextafter(tree.threshold.astype("f4"), np.float32(np.inf)))
+
+    monkeypatch.setattr(xgboost, "_read_tree", read_as_less_or_equal)
+    assert fuse(group)[1] == ["reference"]
 
 
 def test_merged_forest_that_swaps_its_members_is_rejected(tmp_path, monkeypatch):

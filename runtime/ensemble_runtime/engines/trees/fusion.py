@@ -16,7 +16,7 @@ from ensemble_runtime.compare.comparators import max_magnitude
 from ensemble_runtime.compare.outputs import are_outputs_close
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.engines.autotune import Benchmark
-from ensemble_runtime.engines.base import Engine
+from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.trees.compiler import has_numba
 from ensemble_runtime.engines.trees.nodes import (
@@ -24,11 +24,12 @@ from ensemble_runtime.engines.trees.nodes import (
     MIN_CACHED_BYTES,
     TOLERANCE,
     Nodes,
+    ThresholdBenchmark,
     draw_inputs,
     draw_threshold_rows,
     time_varied_batches,
 )
-from ensemble_runtime.engines.trees.walk import WalkedForest
+from ensemble_runtime.engines.trees.walk import NumbaTreeEngine, WalkedForest
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ class MergedForestEngine(SharedEncodingEngine):
 
     def build(self, target: FusionGroup) -> Model | None:
         models = _list_models(target)
-        similar = _read_similar_forests(models, needs_engine=not target.members[0].is_engine_pinned(self.name))
+        similar = _read_similar_forests(target)
         walked = {member for forests in similar for member in forests}
         encodings = _Encodings(models, [i for i, model in enumerate(models) if model.uses_predictor or i in walked])
         examples = encodings.encode(_draw_synthetic_rows(target, 1))
@@ -88,15 +89,20 @@ class MergedForestEngine(SharedEncodingEngine):
         return _FusedModel(models, encodings, merged) if merged else None
 
 
-def _read_similar_forests(models: Sequence[TabularModel], *, needs_engine: bool) -> list[dict[int, Forest]]:
-    """Return the sets of two or more forests that differ only in their trees and intercepts, each by member.
+def _has_verified_trees(group: FusionGroup, member: int, model: TabularModel) -> bool:
+    """Return whether the trees match the library at their thresholds, which the rows of a group may not reach."""
+    if model.has_engine:  # all engines share one reader
+        return True
+    target = ModelTarget(group.members[member], model, group.paths[member], group.inputs, group.outputs, group.device)
+    walked = NumbaTreeEngine(_MEMBER_ENGINE).build(target)
+    return walked is not None and ThresholdBenchmark(target).verify(walked, None) is None
 
-    Args:
-        needs_engine: Omit the members without an engine, whose trees have not been verified at their thresholds.
-    """
+
+def _read_similar_forests(group: FusionGroup) -> list[dict[int, Forest]]:
+    """Return the sets of two or more forests that differ only in their trees and intercepts, each by member."""
     similar: dict[Hashable, dict[int, Forest]] = {}
-    for member, model in enumerate(models):
-        if model.estimator.read_forest is None or (needs_engine and not model.has_engine):
+    for member, model in enumerate(_list_models(group)):
+        if model.estimator.read_forest is None or not _has_verified_trees(group, member, model):
             continue
         forest = model.estimator.read_forest()
         if forest.link is not None and forest.trees:
