@@ -32,6 +32,7 @@ import yaml
 from benchmarks.harness.common import Effort, Report, alternate, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, latency, throughput
 from benchmarks.harness.peer import install_mosec
+from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port
 from benchmarks.workloads import autogluon_predictors
 
@@ -179,7 +180,7 @@ def compare_record(recipe: str, effort: Effort) -> list[list[str]]:
     """Measure the latency of one JSON record."""
     with start_process() as process:
         expected = process.submit(predict_in_process, recipe, CHECKED_RECORDS).result()
-        with serve_ensemble(recipe) as (url, _):
+        with fresh_profiles(), serve_ensemble(recipe) as (url, _):
             requests = build_record_requests(url, recipe)
             for body, probabilities in zip([requests.body, *requests.further_bodies], expected, strict=False):
                 require_same_results(Target(url, JSON, body), probabilities[None])
