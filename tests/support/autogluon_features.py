@@ -67,7 +67,7 @@ def make_request_columns() -> dict[str, Any]:
         "count": RANDOM.integers(-(2**53), 2**53, ROWS),
         "small": RANDOM.integers(-128, 128, ROWS),
         "flag": choose(0, 1, np.nan),
-        "optional flag": choose(0, 1, np.nan),
+        "optional flag": choose("true", "false", "True", ""),
         "two integers": choose(3, 7, 0, 1, np.nan),
         "two singles": choose(0.1, 0.7, 0.5, np.nan),
         "two strings": choose("north", "south", "east", ""),
@@ -123,6 +123,13 @@ def check_results(reference: FeatureGenerator, specs: Any) -> None:
         np.testing.assert_equal(generate_or_describe_error(fast, inputs), generate_or_describe_error(reference, inputs))
 
 
+def check_boolean_spellings(reference: FeatureGenerator, specs: Any) -> None:
+    columns = {name: values[:1] for name, values in make_request_columns().items()}
+    for text, value in (("true", True), ("False", False), ("FALSE", False)):
+        frame = reference.build_frame(to_inputs(columns | {"optional flag": [text]}, specs))
+        assert frame["optional flag"].tolist() == [value]
+
+
 def check_fallbacks(reference: FeatureGenerator, specs: Any) -> None:
     assert isinstance(select_generator(reference, specs), FastFeatures)
     wrong_weekday = patch.dict(fast_features._DATE_FEATURES, {".dayofweek": datetime.isoweekday})
@@ -140,4 +147,5 @@ if __name__ == "__main__":
     logging.disable(logging.CRITICAL)
     fitted = fit_generator(make_training_table())
     check_results(*fitted)
+    check_boolean_spellings(*fitted)
     check_fallbacks(*fitted)

@@ -55,6 +55,15 @@ def to_frame(matrix: Array, dtypes: Dtypes) -> Any:
     return pandas.DataFrame(columns)
 
 
+def _add_booleans(spellings: Mapping[str, Any]) -> dict[str, Any]:
+    """Add `true` and `TRUE`, as `pandas.read_csv` accepts them. Booleans with missing values arrive as strings."""
+    completed = dict(spellings)
+    for text, value in spellings.items():
+        if isinstance(value, bool | np.bool_):
+            completed[text.lower()] = completed[text.upper()] = value
+    return completed
+
+
 class FeatureGenerator:
     """Runs a predictor's own feature generator on the typed columns of a request."""
 
@@ -70,7 +79,7 @@ class FeatureGenerator:
         """
         self.generator = content["generator"]
         self.dtypes: Dtypes = content["dtypes"]
-        self.spellings: Mapping[str, Mapping[str, Any]] = content["spellings"]
+        self.spellings = {name: _add_booleans(values) for name, values in content["spellings"].items()}
         self._float32_columns = frozenset(content["float32_columns"])
         self.width = len(self.dtypes)
         by_name = {column.name: column for column in list_columns(inputs)}
