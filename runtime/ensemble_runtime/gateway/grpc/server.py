@@ -31,6 +31,7 @@ from ensemble_runtime.gateway.errors import (
     request_timeout,
     unavailable,
 )
+from ensemble_runtime.gateway.grpc.bursts import BurstCollector
 from ensemble_runtime.gateway.grpc.messages import (
     HEALTH_SERVICE,
     INFERENCE_SERVICE,
@@ -218,6 +219,7 @@ class _Router:
         budget, seconds = service.max_body * BUDGET_BODIES, service.receive_seconds
         self._unary_gate, self._stream_gate = ReadGate(budget, seconds), ReadGate(budget, seconds)
         self._public_gate = ReadGate(service.max_body // 4, _PUBLIC_READ_SECONDS)
+        self._bursts = BurstCollector()
         self._deadlines = _Deadlines()
         self._stream_idle_seconds = limits.IDLE_SECONDS
         self._idle_streams: set[asyncio.Timeout] = set()
@@ -315,8 +317,14 @@ class _Router:
 
     async def _infer(self, context: Context, client: ApiClient | None) -> bytes:
         memory = Reservation(self._service.body_budget)
+        number = self._bursts.record_arrival()
         try:
-            request = await self._methods.decode(await self._read_unary(context, self._unary_gate, memory))
+            raw = await self._read_unary(context, self._unary_gate, memory)
+            is_alone = self._calls["protected"] == 1
+            if not is_alone and len(raw) <= INLINE_BYTES:
+                await self._bursts.join(number)
+            request = await self._methods.decode(raw)
+            del raw  # a large message must not stay in memory beside its rows
             response: bytes = (await self._methods.infer(request, client, self._get_trace(context))).SerializeToString()
         finally:
             if memory.size:
