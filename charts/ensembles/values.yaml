@@ -218,6 +218,13 @@ networkPolicy:
   dnsPorts: [53, 5353]
   # Target ports of the API server's Service.
   apiServerPorts: [443, 6443, 8443]
+  ensembles:
+    # Give each ensemble NetworkPolicies that admit only the operator and the peers below.
+    enabled: false
+    # NetworkPolicyPeers that may send requests. The default is every pod in the ensemble's namespace.
+    clientsFrom: [{podSelector: {}}]
+    # NetworkPolicyPeers that may read the pods' metrics, such as Prometheus. Default: networkPolicy.metricsFrom, if it lists any.
+    metricsFrom: []
 
 podDisruptionBudget:
   # Create a PodDisruptionBudget that keeps one operator pod running. With a single replica, it blocks node drains.

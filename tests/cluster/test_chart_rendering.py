@@ -15,7 +15,10 @@ import yaml
 from ensemble_operator.controller.settings import Settings, env_var_name
 from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.objects import Owner
+from ensemble_operator.manifests.services import build_network_policies
 from support.chart_values import EVERYTHING, ROOT, STATED, VALUES, documented, of_kind
+from support.sample_plans import make_ensemble
 from support.testbed.helm import CHART, Helm, HelmError
 
 POOLS = [{"name": "l4", "labels": {"pool": "l4"}, "cores": 8, "memoryMib": 16_384, "maxNodes": 4}]
@@ -134,6 +137,21 @@ def test_the_operators_network_policy_knows_the_ports_of_other_platforms(helm: H
     names, server, pods = ports({})
     assert {53, 5353} <= names and {443, 6443, 8443} <= server and pods == {8000, "metrics", 15008}
     assert ports({"dnsPorts": [1053], "apiServerPorts": [16443]})[:2] == [{1053}, {16443}]
+
+
+def test_ensembles_policies_always_admit_the_operator_and_never_everyone(helm: Helm) -> None:
+    values = {"networkPolicy": {"ensembles": {"enabled": True, "clientsFrom": []}}}
+    (deployment,) = of_kind(helm.template(values), "Deployment")
+    env = {e["name"]: e["value"] for e in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
+    peers = Settings.from_environment(env).network_peers
+    assert peers is not None
+
+    clients, monitors = build_network_policies(Owner.of(make_ensemble(), "uid"), peers)
+
+    assert "ingress" not in clients["spec"]
+    operator, _helm_test = monitors["spec"]["ingress"][0]["from"]
+    namespace = {"matchLabels": {"kubernetes.io/metadata.name": deployment["metadata"]["namespace"]}}
+    assert operator == {"namespaceSelector": namespace, "podSelector": deployment["spec"]["selector"]}
 
 
 def test_images_by_registry_tag_and_digest(helm: Helm) -> None:

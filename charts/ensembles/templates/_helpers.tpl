@@ -89,6 +89,18 @@ capabilities:
   drop: [ALL]
 {{- end -}}
 
+{{/* The peers of the ensembles' NetworkPolicies, in JSON. They always include the operator and the pod of `helm test`. */}}
+{{- define "ensembles.networkPeers" -}}
+{{- $values := .Values.networkPolicy.ensembles -}}
+{{- $namespace := dict "matchLabels" (dict "kubernetes.io/metadata.name" .Release.Namespace) -}}
+{{- $monitors := $values.metricsFrom | default .Values.networkPolicy.metricsFrom | default list -}}
+{{- range list (include "ensembles.selectorLabels" . | fromYaml) (dict "ensembles.dev/test" .Release.Name) -}}
+{{- $monitors = append $monitors (dict "namespaceSelector" $namespace "podSelector" (dict "matchLabels" .)) -}}
+{{- end -}}
+{{- $clients := hasKey $values "clientsFrom" | ternary $values.clientsFrom (list (dict "podSelector" dict)) -}}
+{{- dict "clients" $clients "monitors" $monitors | toJson -}}
+{{- end -}}
+
 {{/* Target labels for the metrics of an ensemble's pod. */}}
 {{- define "ensembles.podTargetLabels" -}}
 - sourceLabels: [__meta_kubernetes_pod_label_ensembles_dev_ensemble]

@@ -111,6 +111,8 @@ spec:
               value: {{ .Values.modelCache.claimName | quote }}
             - name: ENSEMBLES_MODEL_CACHE_MIB
               value: {{ .Values.modelCache.maxMib | quote }}
+            - name: ENSEMBLES_NETWORK_PEERS
+              value: {{ if (.Values.networkPolicy.ensembles).enabled }}{{ include "ensembles.networkPeers" . | quote }}{{ else }}""{{ end }}
             - name: ENSEMBLES_LIVENESS_PORT
               value: {{ .Values.ports.liveness | quote }}
             - name: ENSEMBLES_METRICS_PORT

@@ -160,6 +160,7 @@ class Reconciler:
             model_cache_claim=settings.model_cache_claim or None,
             model_cache_mib=settings.model_cache_mib,
             drivers={**DRIVERS, **settings.dra_drivers},
+            network_peers=settings.network_peers,
             user=USER if settings.user_ids == "Fixed" else None,
         )
         self._dirty = asyncio.Event()

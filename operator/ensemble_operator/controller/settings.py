@@ -11,6 +11,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, Json, StringConstraints, ValidationError
 
 from ensemble_operator.inventory.slices import DriverSchema
+from ensemble_operator.manifests.settings import NetworkPeers
 from ensemble_runtime.config.gpu_support import BUILDS, CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
@@ -150,6 +151,13 @@ class Settings(BaseModel):
         description=(
             "DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON: their names for the attributes uuid, "
             'product, kind and profile and the capacity memory, e.g. {"gpu.example.com": {"product": "model"}}.'
+        ),
+    )
+    network_peers: Json[NetworkPeers] | None = Field(
+        None,
+        description=(
+            'Give each ensemble NetworkPolicies that admit only these peers, in JSON: {"clients": [...], "monitors": '
+            "[...]}. The monitors must include the operator."
         ),
     )
     liveness_port: Port = Field(8080, description="Port of /healthz; 0 picks a free port.")

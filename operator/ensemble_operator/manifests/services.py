@@ -1,11 +1,14 @@
-"""Builds the Services, the NetworkPolicy and the PodDisruptionBudget of an ensemble."""
+"""Builds the Services, the NetworkPolicies and the PodDisruptionBudget of an ensemble."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ensemble_operator.api.rollout import ServiceSettings, ServiceType
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.objects import Object, Owner, make_shards_name
+from ensemble_operator.manifests.objects import Object, Owner, append_suffix, make_shards_name
 from ensemble_operator.manifests.runtime_config import PORT
+from ensemble_operator.manifests.settings import NetworkPeers
 from ensemble_runtime.config import Serving
 
 AWAITS_REPLACEMENT = f"{labels.GROUP}/awaits-replacement"
@@ -69,17 +72,38 @@ HBONE_PORT = 15008
 
 def build_shard_network_policy(owner: Owner) -> Object:
     """Build the NetworkPolicy that lets only an ensemble's heads connect to its shards."""
-    ports = [{"protocol": "TCP", "port": port} for port in (PORT, HBONE_PORT)]
-    peers = {"podSelector": {"matchLabels": labels.select_heads(owner.name)}}
+    shards = {labels.ENSEMBLE: owner.name, labels.ROLE: labels.REMOTE}
+    heads = {"podSelector": {"matchLabels": labels.select_heads(owner.name)}}
+    return _build_network_policy(owner, make_shards_name(owner.name), shards, [heads], [PORT])
+
+
+def build_network_policies(owner: Owner, peers: NetworkPeers) -> list[Object]:
+    """Build the NetworkPolicies that admit clients to the heads, and monitors to all serving pods.
+
+    Configurable ports are named, because their numbers can differ between the pods of a rollout.
+    """
+    heads = labels.select_heads(owner.name)
+    pods = {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING}
+    clients_name = append_suffix(owner.name, "-from-clients")
+    monitors_name = append_suffix(owner.name, "-from-monitors")
+    return [
+        _build_network_policy(owner, clients_name, heads, peers.clients, [PORT, "grpc", "page"]),
+        _build_network_policy(owner, monitors_name, pods, peers.monitors, [PORT, "metrics"]),
+    ]
+
+
+def _build_network_policy(
+    owner: Owner, name: str, selector: labels.Labels, peers: Sequence[Object], ports: Sequence[int | str]
+) -> Object:
+    spec: Object = {"podSelector": {"matchLabels": selector}, "policyTypes": ["Ingress"]}
+    if peers:  # a rule without peers would admit everyone
+        tcp_ports = [{"protocol": "TCP", "port": port} for port in (*ports, HBONE_PORT)]
+        spec["ingress"] = [{"from": list(peers), "ports": tcp_ports}]
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
-        "metadata": owner.metadata(make_shards_name(owner.name), labels.build_common_labels(owner.name)),
-        "spec": {
-            "podSelector": {"matchLabels": {labels.ENSEMBLE: owner.name, labels.ROLE: labels.REMOTE}},
-            "policyTypes": ["Ingress"],
-            "ingress": [{"from": [peers], "ports": ports}],
-        },
+        "metadata": owner.metadata(name, labels.build_common_labels(owner.name)),
+        "spec": spec,
     }
 
 

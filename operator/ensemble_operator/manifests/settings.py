@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
@@ -49,6 +50,15 @@ class NetworkSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class NetworkPeers:
+    """The NetworkPolicyPeers that may connect to the pods of ensembles."""
+
+    clients: tuple[dict[str, Any], ...]
+    monitors: tuple[dict[str, Any], ...]
+    """The operator, and whoever else reads metrics."""
+
+
+@dataclass(frozen=True, slots=True)
 class PodSettings:
     """Installation-wide settings of every pod."""
 
@@ -77,6 +87,8 @@ class PodSettings:
     gpu_images: Mapping[CudaBuild, str] = field(default_factory=dict)
     """The images to choose from for GPUs, in order of preference. Without a match, they get `image_full`."""
     find_gpu_platform: Callable[[Device], GpuPlatform] = field(default=lambda _: GpuPlatform(), compare=False)
+    network_peers: NetworkPeers | None = None
+    """None unless the administrator has requested NetworkPolicies for every ensemble."""
     runtime_release: int = CURRENT_RELEASE
     """The release of the runtime in the pod's image. See `api.runtime_releases`."""
 

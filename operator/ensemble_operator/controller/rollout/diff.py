@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
@@ -62,6 +62,7 @@ from ensemble_operator.manifests.resources import split_plan_by_pod
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION, PodRevision, hash_replica, hash_spec_revision
 from ensemble_operator.manifests.services import (
     build_disruption_budget,
+    build_network_policies,
     build_service,
     build_shard_network_policy,
     build_shards_service,
@@ -234,7 +235,7 @@ def _compute_object_changes(
     if decision.wants_pods and decision.rollout.pod_revision is not None:
         children.append(build_service(owner, serving, ensemble.spec.service))
         children += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
-    children += _shard_objects(owner, plans.values(), existing)
+    children += _build_network_objects(owner, plans.values(), existing, settings)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
     token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
     needed = {(body["kind"], body["metadata"]["name"]) for body in children}
@@ -559,10 +560,17 @@ def _build_budget(
     return [found] if found else []
 
 
-def _shard_objects(owner: Owner, plans: Iterable[Plan], existing: ObservedObjects) -> list[Object]:
-    """Return the shards' headless Service and NetworkPolicy, if any replica spans nodes."""
+def _build_network_objects(
+    owner: Owner, plans: Collection[Plan], existing: ObservedObjects, settings: PodSettings
+) -> list[Object]:
+    """Return the NetworkPolicies of the planned and existing pods, and the shards' headless Service."""
+    objects = []
+    if settings.network_peers is not None and (plans or existing.pods):
+        objects += build_network_policies(owner, settings.network_peers)
     spans = spans_nodes(plans) or any(pod.labels.get(labels.ROLE) == labels.REMOTE for pod in existing.pods.values())
-    return [build_shards_service(owner), build_shard_network_policy(owner)] if spans else []
+    if spans:
+        objects += [build_shards_service(owner), build_shard_network_policy(owner)]
+    return objects
 
 
 def _get_key(body: Object) -> ChildKey:
