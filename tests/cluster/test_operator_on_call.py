@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
-import threading
 import time
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
@@ -16,6 +13,7 @@ from ensemble_operator.client.cluster import Cluster, connect
 from support.testbed.kwok import gpu_node
 from support.testbed.operating import Operator, Space, digest, ensemble, is_ready
 from support.testbed.processes import wait_for
+from support.testbed.reported_load import ReportedLoad, report_load
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("on-call", count=3),)
@@ -121,38 +119,19 @@ def test_hpa_without_metrics_removes_no_replica(space: Space) -> None:
     assert len(before) == 3 and space.list_pod_uids("e") == before
 
 
-class _BusyPod(BaseHTTPRequestHandler):
-    """Reports 10,000 rows per second as the load of a pod."""
-
-    def do_GET(self) -> None:
-        rows = 10_000 * time.monotonic()
-        self.send_response(200)
-        self.end_headers()
-        self.wfile.write(
-            json.dumps({"requests": rows, "rows": rows, "seconds": 0, "dropped": 0, "pending": 0}).encode()
-        )
-
-    def log_message(self, *_: object) -> None:
-        """Keep the test's output clean."""
-
-
 @pytest.fixture
-def busy_port() -> Iterator[int]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), _BusyPod) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield server.server_port
-        server.shutdown()
+def busy() -> Iterator[ReportedLoad]:
+    with report_load(10_000) as load:
+        yield load
 
 
 @pytest.mark.slow
-def test_rollout_completes_while_the_autoscaler_lacks_gpus(space: Space, busy_port: int) -> None:
+def test_rollout_completes_while_the_autoscaler_lacks_gpus(space: Space, busy: ReportedLoad) -> None:
     def is_short_of_gpus() -> bool:
-        for pod in filter(is_ready, space.pods("e")):  # simulated pods have no runtime, so `_BusyPod` responds for them
-            path = f"/api/v1/namespaces/{space.namespace}/pods/{pod['metadata']['name']}/status"
-            space.plane.admin.merge(path, {"status": {"podIP": "127.0.0.1", "podIPs": [{"ip": "127.0.0.1"}]}})
+        busy.redirect_pods(space, "e")
         return space.status("e").get("readyReplicas") == 3 and space.condition("e", "CapacityLimited")[0] == "True"
 
-    spec = {"objective": {"p99Ms": 250}, "autoscaling": {"maxDevices": 8}, "serving": {"metricsPort": busy_port}}
+    spec = {"objective": {"p99Ms": 250}, "autoscaling": {"maxDevices": 8}, "serving": {"metricsPort": busy.port}}
     apply(space, "a", **spec)
     wait_for(is_short_of_gpus, "a demand for more GPUs than exist")
     before = space.list_pod_uids("e")

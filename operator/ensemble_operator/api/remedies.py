@@ -15,7 +15,10 @@ REMEDIES: Mapping[str, str] = {
     "ProfilingFailed": "fix the cause; profiling is retried with backoff, or immediately when the spec changes",
     "NoDeviceToMeasureOn": "free a device for a few minutes, or create a ModelProfile",
     "DoesNotFit": "free devices, add nodes, or relax spec.devices and spec.placement",
-    "Preempted": "add devices, or raise spec.priority or the PriorityClass in spec.placement",
+    "Preempted": (
+        "add devices, or set spec.preemption: LowerPriority and raise spec.priority or, against another namespace, "
+        "spec.placement.priorityClassName"
+    ),
     "NotServable": _EDIT,
     "UpgradeBlocked": "free devices for the new revision, or change spec.rollout",
     "ProgressDeadlineExceeded": _EDIT,
@@ -26,7 +29,7 @@ REMEDIES: Mapping[str, str] = {
     "SchedulingGated": "the controller that set the gate, such as Kueue, must admit the pod",
     "ErrImagePull": _PULL,
     "ImagePullBackOff": _PULL,
-    "InvalidImageName": _PULL,
+    "InvalidImageName": "correct spec.placement.image, or else the runtime images in the Helm values",
     "CreateContainerConfigError": "create the missing object in the ensemble's namespace",
     "CrashLoopBackOff": _LOG,
     "Error": _LOG,
@@ -41,7 +44,10 @@ REMEDIES: Mapping[str, str] = {
     "Suspended": "set spec.suspend: false to resume serving",
     "PlanOnly": "set spec.mode: Serve to apply the plan",
 }
-"""Other reasons are transient, or their message includes a remedy."""
+"""Other reasons are transient, or their message includes a remedy.
+
+Each field that a remedy names needs a case in `tests/cluster/test_remedies.py`.
+"""
 
 
 def advised(reason: str, message: str) -> str:

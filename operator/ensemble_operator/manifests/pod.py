@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from ensemble_operator.api.placement import Placement
 from ensemble_operator.api.pod_fields import USER_VOLUME_PREFIX, Volume
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.node import parse_resource_list
 from ensemble_operator.inventory.usage import CONTAINER, MANAGED_BY, MANAGER, SHARED_GPU
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests import model_volumes as models
@@ -40,6 +41,7 @@ from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
 CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
 _UPDATE_FOLDER, _UPDATE_FILE = "/etc/ensemble-update", "update.json"
+UPDATE_PATH = f"{_UPDATE_FOLDER}/{_UPDATE_FILE}"
 TERMINATION_LOG = "/dev/termination-log"
 FILE_OPTIONS = ("--cache", CACHE, "--termination-message", TERMINATION_LOG)
 """The arguments of `ensemble-runtime` that name the files of every serving or profiling pod."""
@@ -253,7 +255,7 @@ def add_update_volume(spec: Object) -> None:
     item = {"path": _UPDATE_FILE, "fieldRef": {"fieldPath": f"metadata.annotations['{labels.UPDATE}']"}}
     mount = {"name": "update", "mountPath": _UPDATE_FOLDER, "readOnly": True}
     add_volume(spec, {"downwardAPI": {"items": [item]}}, mount)
-    spec["containers"][0]["env"].append({"name": UPDATE_FILE_VARIABLE, "value": f"{_UPDATE_FOLDER}/{_UPDATE_FILE}"})
+    spec["containers"][0]["env"].append({"name": UPDATE_FILE_VARIABLE, "value": UPDATE_PATH})
 
 
 def add_shared_decisions(spec: Object, decisions: Mapping[str, str]) -> None:
@@ -269,9 +271,17 @@ def add_shard_settings(spec: Object, ensemble: str, pod: str) -> None:
 
 
 def _override_resources(resources: Object, placement: Placement) -> Object:
-    """Override a container's resources with those in `placement.resources`."""
-    stated = {"requests": placement.resources.requests, "limits": placement.resources.limits}
-    return resources | {side: {**resources.get(side, {}), **given} for side, given in stated.items() if given}
+    """Override a container's resources with those in `placement.resources`.
+
+    A request above its limit is invalid. If only one of the two is stated, the planned one follows it.
+    """
+    stated = placement.resources
+    requests = resources["requests"] | stated.requests
+    limits = resources.get("limits", {}) | stated.limits
+    for name in (stated.requests.keys() ^ stated.limits.keys()) & requests.keys() & limits.keys():
+        if parse_resource_list(requests)[name] > parse_resource_list(limits)[name]:
+            requests[name] = limits[name] = (stated.requests | stated.limits)[name]
+    return {"requests": requests} | ({"limits": limits} if limits else {})
 
 
 def _build_probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:

@@ -466,6 +466,8 @@ def _container_problem(container: Body) -> str | None:
     if not end.get("exitCode"):
         return _format_reason(waiting) if pending else None
     reason = (waiting if pending else end).get("reason") or "Error"
+    if end.get("reason") == "OOMKilled":  # the remedy for a crash loop is the log, which does not show this cause
+        reason = "OOMKilled"
     if end["exitCode"] == VerificationError.exit_code:
         reason = "VerificationFailed"
     return _describe_exit(container, end, reason)
