@@ -17,7 +17,7 @@ import yaml
 from support.releases import extract_release
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
-from support.testbed.operating import ENSEMBLES, Operator, Space, is_ready, tree_ensemble
+from support.testbed.operating import ENSEMBLES, Operator, Space, ensemble, is_ready, tree_ensemble
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
@@ -82,9 +82,9 @@ def count_cycles(operator: Operator) -> float:
 def reconcile_ensembles(space: Space) -> None:
     """Change a field that no pod depends on, and wait until the operator reports the new generation as up to date."""
     collection = f"{ENSEMBLES}/namespaces/{space.namespace}/inferenceensembles"
-    for ensemble in space.plane.admin.items(collection):
-        name = ensemble["metadata"]["name"]
-        priority = ensemble["spec"].get("priority", 0) + 1
+    for body in space.plane.admin.items(collection):
+        name = body["metadata"]["name"]
+        priority = body["spec"].get("priority", 0) + 1
         space.plane.admin.merge(f"{collection}/{name}", {"spec": {"priority": priority}})
         wait_until_up_to_date(space, name)
 
@@ -211,6 +211,29 @@ def test_fields_of_later_crds_are_ignored_and_reported(
 
         wait_for(is_reported, "the report of the unknown fields")
         assert before < space.list_pod_uids("one")
+
+
+@pytest.mark.slow
+def test_private_ensemble_that_fills_its_node_gets_no_sidecar_on_its_old_runtime(
+    space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    space.profiles("a", device_type="cpu-64")
+    body = ensemble("private", space.namespace, devices={"kinds": ["CPU"], "cpuCoresPerDevice": 64})
+    member = body["spec"]["members"][0] | {"deviceKinds": ["CPU"]}
+    member["model"]["secretName"] = "reader"
+    body["spec"]["members"] = [member]
+    with running(space, sources("a490328a"), ROOT / "crds", monkeypatch):
+        space.plane.admin.apply(body)
+        space.wait("private", "UpToDate")
+    before = space.list_pod_uids("private")
+
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        body["spec"]["replicas"] = 2
+        space.plane.admin.apply(body)
+        wait_for(lambda: space.status("private").get("readyReplicas") == 2, "a second replica")
+
+    assert before < space.list_pod_uids("private")
+    assert {c["name"] for pod in space.pods() for c in pod["spec"]["initContainers"]} == {"fetch-0"}
 
 
 def test_trees_keep_their_gpu_until_the_next_rollout(

@@ -18,6 +18,8 @@ DEVICES = "ensembles.dev/devices"
 MANAGER = "ensemble-operator"
 CONTAINER = "runtime"
 """The name of the main container in our pods."""
+DOWNLOAD_CONTAINER = "fetch-updates"
+"""The prefix of the sidecars that download private files."""
 UPLOAD_CONTAINER = "upload-predictions"
 """The name of the sidecar that uploads the prediction log."""
 _POD_OVERHEAD_BYTES = 2**30
@@ -105,7 +107,7 @@ def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
     spec = pod.get("spec") or {}
     total, own = _compute_pod_requests(spec), _get_runtime_requests(spec)
     for container in spec.get("initContainers") or ():
-        if container["name"] == UPLOAD_CONTAINER:
+        if container["name"].startswith((UPLOAD_CONTAINER, DOWNLOAD_CONTAINER)):
             own += _parse_container_requests(container)
     return max(0, total.get("cpu", 0) - own["cpu"]), max(0, total.get("memory", 0) - own["memory"])
 

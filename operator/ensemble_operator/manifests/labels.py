@@ -30,6 +30,8 @@ METRICS_PORT = f"{GROUP}/metrics-port"
 CELLS = f"{GROUP}/cells"
 DEVICES = f"{GROUP}/devices"
 REACHED = f"{GROUP}/reached"
+DOWNLOAD_SECRETS = f"{GROUP}/download-secrets"
+"""The files that the pod's sidecars download, as comma-separated pairs NAME=SECRET."""
 MOVABLE = f"{GROUP}/movable"
 """Set on pods that consolidation may move. Pods of older releases lack it, so that an upgrade restarts nothing."""
 TRANSFORM_CORES = f"{GROUP}/transform-cores"
@@ -165,6 +167,17 @@ def annotate_update(update: Update) -> Labels:
     text, candidate = update.model_dump_json(by_alias=True, exclude_none=True), update.candidate
     found = {UPDATE: text, VERSION: update.current.id, CANDIDATE: candidate.id if candidate else ""}
     return found if len(text.encode()) <= _MAX_UPDATE_LENGTH else {}
+
+
+def annotate_download_secrets(secrets: Mapping[str, str]) -> Labels:
+    """Return the annotation that records the Secrets of a pod's download sidecars, if it has any."""
+    return {DOWNLOAD_SECRETS: ",".join(f"{file}={secret}" for file, secret in secrets.items())} if secrets else {}
+
+
+def parse_download_secrets(annotations: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return each file that a pod's sidecars download, with its Secret."""
+    pairs = (pair.partition("=") for pair in annotations.get(DOWNLOAD_SECRETS, "").split(","))
+    return tuple((file, secret) for file, _, secret in pairs if secret)
 
 
 def parse_versions(annotations: Mapping[str, str]) -> tuple[str, str]:

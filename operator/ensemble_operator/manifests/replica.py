@@ -9,6 +9,7 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests import labels, model_volumes
+from ensemble_operator.manifests.download_sidecar import add_download_sidecars, select_download_secrets
 from ensemble_operator.manifests.exposure import mount_serving_secrets
 from ensemble_operator.manifests.objects import (
     Object,
@@ -82,6 +83,7 @@ def build_replica_objects(
     spec_version = hash_version(ensemble.spec, digests)
     pod_revision = pod_revision or PodRevision(spec_version)
     common_labels = labels.build_common_labels(owner.name)
+    download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release)
 
     def name_pod(part: PodPlan) -> str:
         return make_pod_name(owner.name, hash_replica(plan, pod_revision, collisions), copy, part.index)
@@ -120,6 +122,7 @@ def build_replica_objects(
         spec = template.spec
         add_serving_settings(spec, config.serving)
         add_update_volume(spec)
+        add_download_sidecars(spec, download_secrets, settings)
         if part.head:
             mount_serving_secrets(spec, ensemble.spec.serving)
             add_log_destination(spec, ensemble.spec.serving, settings)
@@ -147,6 +150,7 @@ def build_replica_objects(
             **labels.annotate_transform_cores(_get_transform_cores(part, plan)),
             labels.MODEL_BYTES: str(max(0, limit - resources.memory_bytes + model_bytes + SLACK_BYTES)),
             **labels.annotate_update(Update(current=Version.of(config, version or spec_version))),
+            **labels.annotate_download_secrets(download_secrets),
             labels.MOVABLE: "true",
         }
         metadata = owner.metadata(name, pod_labels, annotations)

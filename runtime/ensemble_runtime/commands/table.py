@@ -44,6 +44,11 @@ _CACHE_MIB = Option("--cache-mib", type=int, metavar="N", help="evict least rece
 _MISSING = Option("--missing", action="store_true", help="skip local and cached files without verifying them")
 _SHARED_BYTES = Option("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
 _CORES = Option("--cores-per-device", type=int, default=1, metavar="N", help="cores per CPU device (default 1)")
+_SIDECAR_OPTIONS = (
+    Option("--updates", type=Path, required=True, metavar="PATH", help="the server's update file"),
+    Option("--address", required=True, metavar="NAME", help="the abstract Unix socket to listen on"),
+    Option("--file", action="append", required=True, metavar="NAME", help="a member, or spec.verification"),
+)
 _POD_OPTIONS = (CACHE, _PINS, _TERMINATION_MESSAGE)
 
 # Each entry has the name, the help and the handler on its first line, and the request and the result on its second.
@@ -55,6 +60,10 @@ SERVE = Command(
 FETCH: Command[FetchRequest, FetchedFile | FetchProgress] = Command(
     "fetch", "download models", "ensemble_runtime.handlers:fetch_members",
     FetchRequest, FetchedFile | FetchProgress, (CACHE, _CACHE_MIB, _MISSING, _PINS), emits=True,
+)
+FETCH_UPDATES = Command(
+    "fetch-updates", "download a server's new models", "ensemble_runtime.supervise.download_sidecar:serve_downloads",
+    RuntimeConfig, NoneType, (CACHE, *_SIDECAR_OPTIONS),
 )
 UPLOAD = Command(
     "upload", "keep moving prediction logs to an object store", "ensemble_runtime.storage.upload:upload_until_stopped",

@@ -32,6 +32,8 @@ MAX_UPDATE_BYTES = 2**20
 
 UPDATE_FILE_VARIABLE = "ENSEMBLE_UPDATE_FILE"
 """The environment variable that is the default of `serve --updates`."""
+SIDECARS_VARIABLE = "ENSEMBLE_DOWNLOAD_SIDECARS"
+"""The environment variable that maps the files which need a Secret to the addresses of their sidecars, in JSON."""
 
 VersionId = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=63)]
 

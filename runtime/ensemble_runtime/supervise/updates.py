@@ -41,6 +41,7 @@ from ensemble_runtime.storage.cache import (
     try_evict,
     with_lease,
 )
+from ensemble_runtime.supervise.download_sidecar import prefetch
 from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
 from ensemble_runtime.supervise.training_versions import (
     add_file_versions,
@@ -134,10 +135,16 @@ class _Download:
         def main() -> int:
             close_sockets()
             try:
-                models = {member.name: add_file_versions(fetch_member(member, cache)) for member in members}
+                models = {}
+                for member in members:
+                    with prefetch(member.name, member.model, cache):
+                        models[member.name] = add_file_versions(fetch_member(member, cache))
                 if samples is not None:
-                    models[SAMPLES_KEY] = fetch_samples(samples, cache)
+                    with prefetch(SAMPLES_KEY, samples.source, cache):
+                        models[SAMPLES_KEY] = fetch_samples(samples, cache)
                 writer.send({name: model.without_lease() for name, model in models.items()})
+            except RestartRequiredError as error:
+                writer.send((NEEDS_RESTART, str(error)))
             except EnsembleError as error:
                 writer.send((error.exit_code, str(error)))
             return 0
@@ -167,7 +174,7 @@ class _Download:
         with suppress(ChildProcessError):  # the supervisor has already reaped it
             os.waitpid(self._pid, 0)  # until it has exited, it holds the leases that it inherited
         if isinstance(result, tuple):
-            raise error_from_exit_code(*result)
+            raise _rebuild_error(*result)
         return {name: with_lease(model) for name, model in result.items()}
 
     def cancel(self) -> None:
@@ -371,9 +378,7 @@ class Updater:
         for text in (table.errors[process].get() for process in waiting):
             if text.startswith(f"{number} "):
                 _, code, message = text.split(" ", 2)
-                if int(code) == NEEDS_RESTART:
-                    raise RestartRequiredError(message)
-                raise error_from_exit_code(int(code), message)
+                raise _rebuild_error(int(code), message)
         # Autotuning has no deadline: it is slow under load, and not worth the end of a process that serves.
         if waiting and attempt.version is not None and time.monotonic() - attempt.started_at > seconds:
             for pid in filter(None, (self._arena.pids[process] for process in waiting)):
@@ -410,6 +415,11 @@ class Updater:
             reason=str(attempt.error or ""),
             needs_restart=isinstance(attempt.error, RestartRequiredError | OutOfMemoryError),
         )
+
+
+def _rebuild_error(code: int, message: str) -> EnsembleError:
+    """Return the error that another process has reported."""
+    return RestartRequiredError(message) if code == NEEDS_RESTART else error_from_exit_code(code, message)
 
 
 def _list_local_cells(config: RuntimeConfig) -> list[int]:

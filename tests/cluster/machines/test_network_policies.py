@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,14 +17,17 @@ from support.testbed.chart import SELECTOR
 from support.testbed.client import Manifest
 from support.testbed.cluster import Cluster
 from support.testbed.images import REPOSITORY, RUNTIME
-from support.testbed.machines import Machines
-from support.testbed.models import COLUMNS
+from support.testbed.load import Load, Rows
+from support.testbed.machines import OUTSIDE_ADDRESS, Machines
+from support.testbed.models import CLASSIFIERS, COLUMNS, Classifier, member, profile
 from support.testbed.processes import wait_for
 from support.testbed.served import Served
+from support.testbed.store import KEY, SECRET, Store
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 ROWS = np.linspace(-2, 2, 4 * COLUMNS, dtype=np.float32).reshape(4, COLUMNS)
 GATEWAY, METRICS = 8000, 8081
+GRPC, POD_METRICS = 8001, 8002
 CONNECT = """
 import socket, sys
 try:
@@ -87,11 +92,17 @@ def started(machines: Machines, namespace: str, name: str, **labels: str) -> Pod
     return Pod(plane, namespace, name)
 
 
-def documented() -> dict[str, Manifest]:
-    """The policies that docs/design/security.md shows, by name."""
+@contextmanager
+def install_documented_policies(cluster: Cluster) -> Iterator[None]:
+    """Upgrade the release with the values in docs/design/security.md."""
     page = (REPOSITORY / "docs" / "design/security.md").read_text()
-    found = [yaml.safe_load(text) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)]
-    return {one["metadata"]["name"]: one for one in found if one.get("kind") == "NetworkPolicy"}
+    blocks = [yaml.safe_load(text) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)]
+    (values,) = (block["networkPolicy"] for block in blocks if "networkPolicy" in block)
+    try:
+        cluster.chart.install(flags=("--set-json", f"networkPolicy={json.dumps(values)}"))
+        yield
+    finally:
+        cluster.chart.install()
 
 
 def test_shard_accepts_only_head_and_documented_peers(
@@ -109,7 +120,6 @@ def test_shard_accepts_only_head_and_documented_peers(
         started(machines, namespace, "stranger"),
         started(machines, namespace, "client", **{"may-predict": "true"}),
     )
-    policies = documented()
 
     def reaching(target: Pod) -> set[str]:
         """Return the pods that can reach its gateway."""
@@ -122,18 +132,13 @@ def test_shard_accepts_only_head_and_documented_peers(
         wait_for(lambda: not stranger.reaches(shard, GATEWAY), "the shard's policy enforced")
         assert reaching(shard) == {"head"}
         assert reaching(head) == everybody
-        machines.plane.kubectl(
-            "apply",
-            "-f",
-            "-",
-            manifests=[policies["ensembles-clients"], policies["ensembles-metrics"]],
-            namespace=namespace,
-        )
-        wait_for(lambda: not stranger.reaches(head, GATEWAY), "the documented policies enforced")
-        assert reaching(head) == {"client"}
-        wait_for(lambda: monitoring.reaches(shard, GATEWAY), "the documented policies enforced")
-        assert reaching(shard) == {"head", "prometheus"}
-        assert wide.right(ROWS, wide.predict(ROWS))
+        with install_documented_policies(wide.cluster):
+            wait_for(lambda: reaching(head) == {"client", "prometheus"}, "the documented policies enforced")
+            wait_for(lambda: monitoring.reaches(shard, GATEWAY), "the documented policies enforced")
+            assert reaching(shard) == {"head", "prometheus"}
+            assert operator_of(wide.cluster).reaches(shard, GATEWAY)
+            assert wide.right(ROWS, wide.predict(ROWS))
+        wait_for(lambda: stranger.reaches(head, GATEWAY), "the removal of the policies")
     assert reaching(shard) == {"head", *everybody}, "it is the enforcer that refuses"
 
 
@@ -161,6 +166,61 @@ def test_the_operator_works_within_the_charts_policy(
             assert operator.reaches(ensemble, GATEWAY) and not operator.reaches(stranger, GATEWAY)
         finally:
             cluster.chart.install()
+
+
+def test_autoscaling_and_analyzed_update_from_a_private_store_work_under_the_policies(
+    machines: Machines, cluster: Cluster, served: Callable[..., Served], monitoring: Pod
+) -> None:
+    first = CLASSIFIERS[0]
+    retrained = Classifier("retrained", first.weights * 1.02)
+    ensemble = served(
+        "private",
+        1,
+        devices={"kinds": ["CPU"], "max": 1},
+        objective={"p99Ms": 5000},
+        autoscaling={"maxDevices": 2},
+        rollout={"analysis": {"minRows": 100, "minAgreement": 0.8}},
+        serving={"metricsPort": POD_METRICS, "grpcPort": GRPC},
+    )
+    namespace = ensemble.space.namespace
+    for model in (first, retrained):  # by these profiles, any steady load needs a second replica
+        machines.plane.kubectl("apply", "-f", "-", manifests=[profile(model, namespace, seconds=1.0)])
+    stranger = started(machines, namespace, "stranger")
+    client = started(machines, namespace, "client", **{"may-predict": "true"})
+
+    def roll_out(model: Classifier) -> None:
+        private = member("s3://models", model, name="net", batchSizes=[1])
+        private["model"]["secretName"] = "reader"
+        ensemble.apply(members=[private])
+        ensemble.wait("UpToDate")
+
+    def is_correct(rows: Rows, output: Rows) -> bool:
+        return any(np.allclose(output, model.predict(rows), atol=1e-5) for model in (first, retrained))
+
+    files = {f"{model.name}.onnx": model.content for model in (first, retrained)}
+    with Store(files, OUTSIDE_ADDRESS) as store, machines.enforcing(), install_documented_policies(cluster):
+        keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_ENDPOINT_URL": store.url}
+        metadata = {"name": "reader", "namespace": namespace}
+        machines.plane.admin.create({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": keys})
+        roll_out(first)
+        head = Pod(machines.plane, namespace, ensemble.pods()[0]["metadata"]["name"])
+        wait_for(lambda: not stranger.reaches(head, GATEWAY), "the policies enforced")
+        wait_for(lambda: client.reaches(head, GRPC) and monitoring.reaches(head, POD_METRICS), "the named ports")
+        assert not client.reaches(head, POD_METRICS)
+
+        with Load(f"{cluster.url(namespace, 'private')}/v2/models/private/infer", is_correct, per_second=8) as load:
+            ensemble.has(2)
+            before = ensemble.containers()
+            roll_out(retrained)
+
+        rollout = ensemble.space.status("private")["rollout"]
+        assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
+        assert ensemble.containers() == before
+        assert not load.failures, load.summary()
+        np.testing.assert_allclose(ensemble.predict(ROWS), retrained.predict(ROWS), atol=1e-5)
+        assert SECRET not in machines.plane.kubectl(
+            "exec", head.name, "-c", "runtime", "--", "env", namespace=namespace
+        )
 
 
 def operator_of(cluster: Cluster) -> Pod:

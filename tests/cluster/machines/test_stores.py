@@ -88,7 +88,8 @@ def test_node_cache_downloads_once_and_respects_limit(caching: Caching) -> None:
     spec, store = example["spec"], caching.store
     devices = spec["devices"] | {"max": 1}
     name = example["metadata"]["name"]
-    served = Served(caching.cluster, caching.namespace, name, devices=devices)
+    # Two replicas fill the node's cores, which leaves none for download sidecars.
+    served = Served(caching.cluster, caching.namespace, name, devices=devices, rollout={"inPlace": False})
     served.profiles()
 
     caching.secret(secret, "not the secret")

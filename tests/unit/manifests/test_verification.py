@@ -22,15 +22,16 @@ def build_objects(kind, **verification):
     return [x for x in build_replica_objects(ensemble, UID, 0, PLAN, DIGESTS, SETTINGS) if x["kind"] == kind]
 
 
-def test_only_an_init_container_gets_the_secret():
+def test_only_the_downloading_containers_get_the_secret():
     verification = {"uri": "s3://private/samples.npz", "secretName": "samples"}
     pods = build_objects("Pod", **verification)
 
     assert len(pods) == 2
     for pod, config_map in zip(pods, build_objects("ConfigMap", **verification), strict=True):
-        (fetch,) = (
+        fetch, sidecar = (
             x for x in pod["spec"]["initContainers"] if x.get("envFrom") == [{"secretRef": {"name": "samples"}}]
         )
+        assert "--file=spec.verification" in sidecar["command"]
         request = json.loads(config_map["data"][fetch["command"][-1].rpartition("/")[2]])
         assert [member["model"]["sha256"] for member in request["members"]] == [SHA]
         config = json.loads(config_map["data"]["config.json"])

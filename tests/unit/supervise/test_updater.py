@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
@@ -12,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.config.updates import Update, UpdateState, Version
+from ensemble_runtime.config.updates import SIDECARS_VARIABLE, Update, UpdateState, Version
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.storage.cache import fetch_member
 from ensemble_runtime.supervise import updates
@@ -53,6 +55,14 @@ def test_model_that_does_not_fit_into_memory_needs_a_restart(scene: Scene, monke
     monkeypatch.setattr(updates, "available_memory", lambda: 5)
     state = apply("1", b"new")
     assert (state.phase, state.needs_restart, arena.versions.read().pending) == ("Failed", True, None)
+
+
+def test_model_whose_sidecar_has_ended_needs_a_restart(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, apply = scene
+    monkeypatch.setenv(SIDECARS_VARIABLE, json.dumps({"a": f"ended-{uuid.uuid4()}"}))
+    state = apply("1", b"new", folder="memory://private")
+    assert (state.phase, state.needs_restart) == ("Failed", True)
+    assert "does not respond" in state.reason
 
 
 def test_model_is_loaded_only_after_retired_versions_have_drained(scene: Scene) -> None:

@@ -43,6 +43,8 @@ class AdoptedPod:
     is_updatable: bool
     transform: labels.TransformCores | None = None
     """For a head pod with transforms, their cores."""
+    download_secrets: tuple[tuple[str, str], ...] = ()
+    """The files that its sidecars download, each with its Secret."""
 
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
@@ -69,6 +71,7 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             movable=labels.MOVABLE in pod.annotations,
             version=VersionId(pod.annotations.get(labels.VERSION, pod.revision).partition(".")[0]),
             is_updatable=labels.UPDATE in pod.annotations,
+            download_secrets=labels.parse_download_secrets(pod.annotations),
             transform=labels.parse_transform_cores(pod.annotations),
         )
     except ValueError:

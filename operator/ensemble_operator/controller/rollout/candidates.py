@@ -13,7 +13,8 @@ from ensemble_operator.controller.decision import Candidate, PendingSpec
 from ensemble_operator.controller.kube.records import SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.manifests.model_volumes import list_claims, list_ensemble_claims
-from ensemble_operator.manifests.revision import PodRevision, RolloutState, VersionId, hash_version
+from ensemble_operator.manifests.revision import RolloutState, VersionId, hash_version
+from ensemble_runtime.config.verification import SAMPLES_KEY
 
 _LOCATION = {"uri", "sha256", "secret_name"}
 _IN_PLACE_FIELDS: dict[str, Any] = {
@@ -63,7 +64,7 @@ def begin_rollout(
     if analysis is not None and (state.is_revert or _has_served(desired, list_served())):
         analysis = None
         state = state.update(is_revert=True)
-    obstacle = _check_specs(good, spec, desired.digests) or _check_pods(good.record.pod_revision, pods)
+    obstacle = _check_specs(good, spec, desired.digests) or _check_pods(good, desired, pods)
     # A revert must be stored as one before it proceeds, because that overwrites the evidence that it has served.
     if obstacle is not None and analysis is None and state.phase is None and not state.is_revert:
         return state.update(method=spec.rollout.strategy.value, phase=RolloutPhase.REPLACING, reason=obstacle)
@@ -106,8 +107,6 @@ def _check_specs(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str
         if digests[new.name] == good.record.digests[new.name]:
             if (old.model.uri, old.model.secret_name) != (new.model.uri, new.model.secret_name):
                 return f"the file of member '{new.name}' has moved, and only a new pod checks its location"
-        elif new.model.secret_name is not None:
-            return f"member '{new.name}' needs Secret {new.model.secret_name}, which only init containers get"
         elif claims := set(list_claims([new.model])) - set(list_ensemble_claims(good.spec)):
             return f"member '{new.name}' is on claim {min(claims)}, which the pods do not mount"
     return _check_verification(good.spec, spec)
@@ -119,14 +118,31 @@ def _check_verification(running: EnsembleSpec, desired: EnsembleSpec) -> str | N
         return None
     if running.verification is None:  # the pods may run a release that does not know the field
         return "spec.verification cannot be added in place"
-    if desired.verification.secret_name is not None:
-        return f"spec.verification needs Secret {desired.verification.secret_name}, which only init containers get"
     claims = set(list_claims([desired.verification.source])) - set(list_ensemble_claims(running))
     return f"spec.verification is on claim {min(claims)}, which the pods do not mount" if claims else None
 
 
-def _check_pods(pod_revision: PodRevision, pods: Sequence[AdoptedPod]) -> str | None:
-    own = [pod for pod in pods if pod.serving and pod.pod_revision == pod_revision]
+def _check_pods(good: ServedSpec, desired: PendingSpec, pods: Sequence[AdoptedPod]) -> str | None:
+    own = [pod for pod in pods if pod.serving and pod.pod_revision == good.record.pod_revision]
     if not all(pod.is_updatable for pod in own):
         return "the pods were created without support for in-place updates"
+    for pod in own:
+        if obstacle := _check_secrets(good, desired, dict(pod.download_secrets)):
+            return obstacle
     return None if any(pod.ready for pod in own) else "no pod is ready"
+
+
+def _check_secrets(good: ServedSpec, desired: PendingSpec, available: Mapping[str, str]) -> str | None:
+    """Return why a pod whose sidecars have these Secrets, by file, cannot download the new files."""
+    spec = desired.spec
+    replaced = (member for member in spec.members if desired.digests[member.name] != good.record.digests[member.name])
+    needed = {member.name: member.model.secret_name for member in replaced}
+    if spec.verification is not None and spec.verification != good.spec.verification:
+        needed[SAMPLES_KEY] = spec.verification.secret_name
+    for file, secret in needed.items():
+        if secret == available.get(file):
+            continue
+        if secret is None:
+            return f"'{file}' no longer uses Secret {available[file]}, with which the pods would download it"
+        return f"'{file}' needs Secret {secret}, and the pods have no sidecar that downloads it"
+    return None

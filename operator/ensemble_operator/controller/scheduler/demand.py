@@ -10,8 +10,9 @@ from itertools import count, islice
 from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Replan, Strategy
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
 from ensemble_operator.controller.decision import Nomination, ObjectKey, StageRatios, have_ratios_drifted
-from ensemble_operator.controller.kube.records import EnsembleRecord
+from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -34,6 +35,7 @@ from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, MI
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
+from ensemble_operator.manifests.download_sidecar import compute_download_requests, select_download_secrets
 from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
@@ -111,6 +113,8 @@ class Demand:
     """See `Holdings.ready_pods`."""
     observed_rate: float | None = None
     """See `ReplicaDemand.observed_rate`."""
+    runtime_release: int = CURRENT_RELEASE
+    """The release of its pods' runtime, on which their sidecars depend."""
     legacy_problem: Problem | None = None
     """See `Holdings.legacy_problem`."""
 
@@ -136,6 +140,14 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
         frameworks=spec.gpu_frameworks,
         sharing=spec.devices.sharing is not None,
     )
+
+
+def find_runtime_release(history: Iterable[SpecRevisionRecord], pod_revision: PodRevision) -> int:
+    """Return the runtime release of a pod revision that has served. Any other may get the current one."""
+    for stored in history:
+        if stored.served and stored.pod_revision == pod_revision:
+            return UNRECORDED_RELEASE if stored.runtime is None else stored.runtime.release
+    return CURRENT_RELEASE
 
 
 def add_legacy_problem(demand: Demand, devices: Sequence[Device], table: ProfileTable) -> Demand:
@@ -230,6 +242,10 @@ def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> tu
     (millis, size), serving = demand.injected, demand.spec.serving
     upload_millis, upload_bytes = compute_uploader_requests(serving)
     millis, size = millis + upload_millis, size + upload_bytes + compute_writer_bytes(serving)
+    secrets = select_download_secrets(demand.spec, demand.runtime_release)
+    download_millis, download_bytes = compute_download_requests(secrets)
+    millis += download_millis
+    size += download_bytes
     if transform is not None:
         millis += MILLIS * transform.cores
         size += transform.count_workers(transform.cores) * transform.worker_bytes

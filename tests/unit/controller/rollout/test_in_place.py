@@ -472,6 +472,46 @@ def test_member_that_cannot_be_analyzed_is_held_until_promoted():
     bed.assert_replaced("needs Secret")
 
 
+def serve_private_model(**spec: object) -> Bed:
+    bed = Bed(**spec)
+    bed.store(make_profile(NEW))
+    bed.edit(model={"secretName": "store"})
+    bed.settle()
+    bed.first_pods = bed.pod_uids()
+    return bed
+
+
+def test_private_model_is_analyzed_and_replaced_in_place():
+    bed = serve_private_model(rollout=ANALYSIS)
+    bed.rows = 5000
+    bed.edit(NEW)
+    bed.settle()
+    bed.assert_in_place(NEW)
+    assert bed.rollout["analysis"]["outcome"] == "Passed"
+
+
+@pytest.mark.parametrize(
+    ("rollout", "secret", "words"),
+    [({}, "other", "needs Secret other"), ({}, None, "no longer uses"), ({"inPlace": False}, "store", "no sidecar")],
+)
+def test_model_without_a_matching_sidecar_replaces_the_pods(rollout, secret, words):
+    bed = serve_private_model(rollout=rollout)
+    bed.edit(NEW, model={"secretName": secret}, rollout={})
+    bed.settle()
+    bed.assert_replaced(words)
+
+
+@pytest.mark.parametrize("secret", ["keys", None])
+def test_private_samples_change_in_place_if_the_pods_have_their_secret(secret):
+    bed = Bed(verification={"uri": "s3://b/old.npz", "sha256": OLD, "secretName": secret})
+    bed.edit(verification={"uri": "s3://b/new.npz", "sha256": NEW, "secretName": "keys"})
+    bed.settle()
+    if secret:
+        bed.assert_in_place(OLD)
+    else:
+        bed.assert_replaced("Secret keys")
+
+
 def test_invalid_edit_withdraws_the_candidate():
     bed = Bed(rollout=ANALYSIS)
     bed.edit(NEW)

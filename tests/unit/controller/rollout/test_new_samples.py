@@ -23,7 +23,6 @@ def test_readable_file_needs_no_new_pods(uri):
     ("running", "desired", "cause"),
     [
         (None, {"uri": "s3://public/new.npz"}, "added"),
-        (RUNNING, {"uri": "s3://private/new.npz", "secretName": "keys"}, "Secret keys"),
         (RUNNING, {"uri": "pvc://other/new.npz"}, "claim other"),
     ],
 )

@@ -96,6 +96,7 @@ metadata:
     ensembles.dev/update: '{"current":{"id":"270181f01f","members":{"one":{"weight":1.0,"shadow":false,"uri":"s3://bucket/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"file:///mnt/claims/shared/models/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 270181f01f
     ensembles.dev/candidate: ''
+    ensembles.dev/download-secrets: one=store
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -133,6 +134,8 @@ spec:
       value: void
     - name: ENSEMBLE_UPDATE_FILE
       value: /etc/ensemble-update/update.json
+    - name: ENSEMBLE_DOWNLOAD_SIDECARS
+      value: '{"one": "fetch-updates-0"}'
     resources:
       requests:
         cpu: '2'
@@ -319,5 +322,53 @@ spec:
     - name: claim-0
       mountPath: /mnt/claims/shared
       readOnly: true
+  - name: fetch-updates-0
+    image: registry.example/runtime:full
+    imagePullPolicy: IfNotPresent
+    command:
+    - ensemble-runtime
+    - fetch-updates
+    - --cache
+    - /var/cache/ensembles
+    - --address
+    - fetch-updates-0
+    - --file=one
+    - --updates
+    - /etc/ensemble-update/update.json
+    - /etc/ensemble/config.json
+    env:
+    - name: HOME
+      value: /
+    - name: USER
+      value: ensembles
+    - name: NVIDIA_VISIBLE_DEVICES
+      value: void
+    envFrom:
+    - secretRef:
+        name: store
+    resources:
+      requests:
+        cpu: 100m
+        memory: 384Mi
+      limits:
+        cpu: 100m
+        memory: 384Mi
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - name: config
+      mountPath: /etc/ensemble
+      readOnly: true
+    - name: cache
+      mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
+    restartPolicy: Always
   restartPolicy: Always
   terminationGracePeriodSeconds: 20
