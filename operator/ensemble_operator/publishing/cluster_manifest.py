@@ -4,18 +4,40 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import yaml
 
 from ensemble_operator.api.contradiction import Path as FieldPath
+from ensemble_operator.api.document import documents
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.publishing.files import find_sources
 from ensemble_runtime.errors import ManifestError
 
 CREDENTIAL_FILES = {"tls": ("certificateFile", "keyFile"), "apiKeys": ("file",)}
 """The fields of `serving` that name local files, but are never uploaded. A cluster reads Secrets instead."""
+
+
+def list_resources(text: str, manifest: Manifest) -> list[Object]:
+    """Return the documents of a manifest's text, with keywords in the letter case that the API server requires."""
+    profiles = iter(manifest.profiles)
+    resources = []
+    for document in documents(text):
+        written = cast(Object, document.value)
+        parsed = manifest.ensemble if written["kind"] == "InferenceEnsemble" else next(profiles)
+        resources.append(_normalize_case(written, parsed.model_dump(mode="json", by_alias=True)))
+    return resources
+
+
+def _normalize_case(written: Any, parsed: Any) -> Any:
+    if isinstance(written, dict) and isinstance(parsed, dict):
+        return {key: _normalize_case(value, parsed.get(key)) for key, value in written.items()}
+    if isinstance(written, list) and isinstance(parsed, list) and len(written) == len(parsed):
+        return list(map(_normalize_case, written, parsed))
+    is_same_word = isinstance(written, str) and isinstance(parsed, str) and written.lower() == parsed.lower()
+    return parsed if is_same_word else written
 
 
 def remove_local_settings(document: Object) -> None:
@@ -87,6 +109,6 @@ _Dumper.add_representer(str, _Dumper.represent_str)
 _Dumper.add_representer(list, _Dumper.represent_list)
 
 
-def format_documents(documents: Sequence[Object]) -> str:
+def format_documents(resources: Sequence[Object]) -> str:
     """Return resources as YAML. It is ASCII, so that its bytes do not depend on the locale."""
-    return yaml.dump_all(documents, Dumper=_Dumper, sort_keys=False, width=120)
+    return yaml.dump_all(resources, Dumper=_Dumper, sort_keys=False, width=120)

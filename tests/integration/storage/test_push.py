@@ -118,13 +118,15 @@ def destination(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyt
     store: RunningStore = request.getfixturevalue(getattr(request, "param", "s3"))
     for name, value in (store.environment | {"XDG_CACHE_HOME": str(tmp_path)}).items():
         monkeypatch.setenv(name, value)
-    forget_s3_clients()
+    forget_clients()
     yield f"{store.uri}/{sha256(request.node.name.encode())[:8]}"
-    forget_s3_clients()
+    forget_clients()
 
 
-def forget_s3_clients() -> None:
-    fsspec.get_filesystem_class("s3").clear_instance_cache()
+def forget_clients() -> None:
+    """fsspec reuses a client, with the endpoint and the credentials of the environment at its creation."""
+    for scheme in ("s3", "az"):
+        fsspec.get_filesystem_class(scheme).clear_instance_cache()
 
 
 def push(destination: str, *options: str) -> Result:
@@ -227,7 +229,7 @@ def test_failed_upload_leaves_no_file_and_can_be_repeated(destination: str) -> N
 def test_wrong_bucket_or_key_is_one_line(destination: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_fails(push("s3://absent/x"), StorageError, "s3://absent/x")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hidden-but-wrong")
-    forget_s3_clients()
+    forget_clients()
     assert_fails(push(destination), StorageError, "permissions to list")
 
 

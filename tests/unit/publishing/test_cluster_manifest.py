@@ -8,12 +8,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from ensemble_operator.api.document import documents
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.publishing import cluster_manifest
 from ensemble_operator.publishing.destination import parse_destination
 from ensemble_operator.publishing.files import LocalFile, find_sources
@@ -22,6 +24,7 @@ from ensemble_runtime.errors import DigestMismatchError, ManifestError
 from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
 from ensemble_runtime.integrations.nnunet.options import NnUNetOptions
 from ensemble_runtime.storage import external_data
+from support.doc_examples import ROOT
 from support.sources import sha256
 
 LOCATION = re.compile(r"(^|_)(uri|url|file|path|folder|dir|directory)s?$")
@@ -85,6 +88,14 @@ def test_new_field_with_a_uri_is_noticed() -> None:
 def test_setting_for_this_machine_only_is_rejected(serving: dict, field: str) -> None:
     with pytest.raises(ManifestError, match=field):
         cluster_manifest.remove_local_settings({"spec": {"serving": serving}})
+
+
+def test_keywords_get_the_case_of_the_crd_and_profiles_are_kept() -> None:
+    original = (ROOT / "examples/kubernetes/simulated.yaml").read_text()
+    text = original.replace("FP32", "fp32").replace("ONNX", "onnx")
+    manifest = load_manifest(text, folder="/")
+    assert text != original and manifest.profiles
+    assert cluster_manifest.list_resources(text, manifest) == list(yaml.safe_load_all(original))
 
 
 def test_secret_is_set_only_for_the_store_of_the_destination() -> None:

@@ -7,20 +7,25 @@ import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import cast
 
 import typer
 from pydantic import TypeAdapter, ValidationError
 from rich.filesize import decimal
 
 from ensemble_operator.api.contradiction import Path as FieldPath
-from ensemble_operator.api.document import documents, spell
+from ensemble_operator.api.document import spell
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.placement import Image
 from ensemble_operator.manifest_file import read_text
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.messages import format_names, note, warn
-from ensemble_operator.publishing.cluster_manifest import format_documents, get_field, remove_local_settings, set_secret
+from ensemble_operator.publishing.cluster_manifest import (
+    format_documents,
+    get_field,
+    list_resources,
+    remove_local_settings,
+    set_secret,
+)
 from ensemble_operator.publishing.destination import parse_destination, upload_bundles
 from ensemble_operator.publishing.files import SAMPLES_FIELD, Bundle, collect_bundles, find_sources
 from ensemble_operator.publishing.images.builder import parse_reference
@@ -42,7 +47,7 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
     text, _ = read_text(file)
     manifest = load_manifest(text, folder=str(file.resolve().parent), source=str(file))
     spec = manifest.ensemble.spec
-    resources = [cast(Object, parsed.value) for parsed in documents(text)]
+    resources = list_resources(text, manifest)
     document = next(resource for resource in resources if resource["kind"] == "InferenceEnsemble")
 
     remove_local_settings(document)
