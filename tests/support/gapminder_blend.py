@@ -29,7 +29,7 @@ def read_countries() -> pd.DataFrame:
     return table[[*FEATURES, LABEL]].astype(dict.fromkeys(CATEGORIES, "category"))
 
 
-def write_blend(folder: Path) -> dict[str, np.ndarray]:
+def write_blend(folder: Path, first_year: int = 1952) -> dict[str, np.ndarray]:
     """Write `MODEL_FILES` and the held-out `rows.csv`. Return each library's probabilities for them, by member name."""
     import catboost
     import lightgbm
@@ -39,8 +39,9 @@ def write_blend(folder: Path) -> dict[str, np.ndarray]:
 
     table = read_countries()
     is_held_out = table["year"] == 1987
-    features = table.loc[~is_held_out, FEATURES]
-    target = table.loc[~is_held_out, LABEL]
+    is_trained = ~is_held_out & (table["year"] >= first_year)
+    features = table.loc[is_trained, FEATURES]
+    target = table.loc[is_trained, LABEL]
 
     xgb = xgboost.XGBClassifier(n_estimators=TREES, n_jobs=1, enable_categorical=True)
     xgb.fit(features, target)

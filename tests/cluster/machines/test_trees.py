@@ -17,7 +17,7 @@ from support.testbed.machines import Machines
 from support.testbed.served import Served
 from support.trees import NUMBERS, make_table, make_target, predict, save, train
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # in CI, test_verified_blend.py serves these libraries
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")

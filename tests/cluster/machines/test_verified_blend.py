@@ -1,4 +1,4 @@
-"""A blend from `init --data` and `verify --write` serves on real nodes, with the operator that Helm installed."""
+"""A blend goes from `init --data` through `verify --write` and `push` to real nodes, without an edited field."""
 
 from __future__ import annotations
 
@@ -6,71 +6,77 @@ import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pandas as pd
 import pytest
-import yaml
 
 from support import gapminder_blend, messy_blend
-from support.main_job import Workspace, read_cells, read_json
+from support.main_job import Workspace, read_cells
+from support.stores import RunningStore
 from support.testbed.cluster import Cluster
-from support.testbed.machines import Machines
-from support.testbed.served import Served
+from support.testbed.pushed import Pushed, Release
 
-pytestmark = pytest.mark.timeout(1200)
-
-
-def deploy_blend(cluster: Cluster, blend: Served, folder: Path, *init_arguments: str) -> str:
-    """Generate and verify the manifest of a folder of the model server, apply it, and return the Service's URL."""
-    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), folder)
-    manifest = folder / "ensemble.yaml"
-    manifest.write_text(workspace.run("init", *init_arguments, "--data", "rows.csv", "--no-verify").stdout)
-    workspace.run("verify", manifest.name, "--data", "rows.csv", "--write")
-
-    model_server = blend.manifest["spec"]["members"][0]["model"]["uri"].rpartition("/")[0]
-    remote_manifest = manifest.read_text().replace("file://./", f"{model_server}/{folder.name}/")
-    del blend.manifest["spec"]["combination"]
-    blend.apply(**yaml.safe_load(remote_manifest)["spec"])
-    blend.wait(seconds=600)
-    return cluster.url(blend.space.namespace, blend.name)
+pytestmark = pytest.mark.timeout(1800)
 
 
-def predict_rows(url: str, name: str, rows: pd.DataFrame) -> list[list[float]]:
-    records = json.loads(rows.to_json(orient="records"))
-    return read_json(f"{url}/v1/models/{name}:predict", {"instances": records})["predictions"]
+@pytest.fixture
+def workspace(tmp_path: Path) -> Workspace:
+    return Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path)
 
 
-def test_blend_of_the_smoke_tests_serves_on_autotuned_engines(
-    machines: Machines, cluster: Cluster, served: Callable[..., Served]
+def write_manifest(workspace: Workspace, *init_arguments: str) -> None:
+    manifest = workspace.run("init", *init_arguments, "--data", "rows.csv", "--no-verify").stdout
+    (workspace.folder / "ensemble.yaml").write_text(manifest)
+    workspace.run("verify", "ensemble.yaml", "--data", "rows.csv", "--write")
+
+
+def read_records(workspace: Workspace) -> list[dict[str, Any]]:
+    rows = pd.read_csv(workspace.folder / "rows.csv", dtype={"city": str})
+    return json.loads(rows.to_json(orient="records"))
+
+
+def compare_with(expected: np.ndarray) -> Callable[[Any], bool]:
+    return lambda predictions: np.allclose(predictions, expected, rtol=0, atol=1e-6)
+
+
+def train_life_blend(workspace: Workspace, first_year: int) -> Callable[[Any], bool]:
+    """Overwrite the models, the manifest and the samples, and return the check of their predictions."""
+    probabilities = gapminder_blend.write_blend(workspace.folder, first_year)
+    write_manifest(workspace, *gapminder_blend.MODEL_FILES, "--name", "life", "--labels", gapminder_blend.LABEL)
+    return compare_with(np.mean(list(probabilities.values()), axis=0))
+
+
+def test_blend_is_pushed_retrained_and_rolled_back_under_load(
+    cluster: Cluster, room: str, workspace: Workspace, bucket: RunningStore, registry: RunningStore
 ) -> None:
-    folder = machines.models.folder / "life"
-    folder.mkdir()
-    probabilities = gapminder_blend.write_blend(folder)
-    blend = served("life", 1, devices={"kinds": ["CPU"], "max": 1})
+    with Pushed(cluster, room, "life", workspace) as blend:
+        is_first = train_life_blend(workspace, 1952)
+        first = Release(blend.push(bucket), is_first)
+        records = read_records(workspace)
+        blend.deploy(first, records)
 
-    url = deploy_blend(cluster, blend, folder, *gapminder_blend.MODEL_FILES, "--labels", gapminder_blend.LABEL)
+        is_second = train_life_blend(workspace, 1962)
+        blend.push(bucket)  # the files have the same names, and the rollback still needs the first ones
+        second = Release(blend.push(registry), is_second)
+        blend.update_and_roll_back(first, second, records)
 
-    predictions = predict_rows(url, "life", pd.read_csv(folder / "rows.csv"))
-    np.testing.assert_allclose(predictions, np.mean(list(probabilities.values()), axis=0), rtol=0, atol=1e-6)
-    cells = {cell["member"]: cell for cell in read_cells(url, "life")}
-    assert [cells[member]["verification"] for member in probabilities] == ["Verified"] * 4
-    for member in gapminder_blend.TUNED_MEMBERS:
-        assert any(engine.startswith("trees.cpu.") for engine in cells[member]["engines"]), cells[member]
+        cells = {cell["member"]: cell for cell in read_cells(blend.url, "life")}
+        assert [cells[member]["verification"] for member in ("xgb", "lgb", "cat", "forest")] == ["Verified"] * 4
+        for member in gapminder_blend.TUNED_MEMBERS:
+            assert any(engine.startswith("trees.cpu.") for engine in cells[member]["engines"]), cells[member]
 
 
 @pytest.mark.slow
 def test_every_cell_verifies_itself_and_serves_the_libraries_results(
-    machines: Machines, cluster: Cluster, served: Callable[..., Served]
+    cluster: Cluster, room: str, workspace: Workspace, bucket: RunningStore
 ) -> None:
     """This blend has dates, free text, and a pickle that needs the user's module."""
-    folder = machines.models.folder / "churn"
-    folder.mkdir()
-    expected = messy_blend.write_blend(folder)
-    blend = served("churn", 1, devices={"kinds": ["CPU"], "max": 1})
+    expected = messy_blend.write_blend(workspace.folder)
+    write_manifest(workspace, *messy_blend.MODEL_FILES, "--name", "churn", "--allow-pickle", "--labels", "churn")
 
-    url = deploy_blend(cluster, blend, folder, *messy_blend.MODEL_FILES, "--allow-pickle", "--labels", "churn")
+    with Pushed(cluster, room, "churn", workspace) as blend:
+        blend.deploy(Release(blend.push(bucket), compare_with(expected)), read_records(workspace))
 
-    predictions = predict_rows(url, "churn", pd.read_csv(folder / "rows.csv", dtype={"city": str}))
-    np.testing.assert_allclose(predictions, expected, atol=1e-6)
-    assert {cell["verification"] for cell in read_cells(url, "churn")} == {"Verified"}
+        assert {cell["verification"] for cell in read_cells(blend.url, "churn")} == {"Verified"}
