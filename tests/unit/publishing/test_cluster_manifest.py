@@ -35,6 +35,11 @@ NOT_UPLOADED = {
     "PredictionLog.uri": "a local one is rejected",
     "Serving.allowed_origins": "servers",
     "Tracing.endpoint": "a server",
+    "FieldSelector.field_path": "within a pod",
+    "KeyToPath.path": "within a pod",
+    "Volume.empty_dir": "within a pod",
+    "VolumeMount.mount_path": "within a pod",
+    "VolumeMount.sub_path": "within a pod",
     "TransformSpec.files": "holds TransformFiles",
 }
 
