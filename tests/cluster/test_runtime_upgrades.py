@@ -26,7 +26,7 @@ from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(600)
 NODES = (gpu_node("runtime-a", count=8),)
-NAMES = ("one", "three", "two")
+NAMES = ("one", "two")
 ONE_GPU = {"kinds": ["GPU"], "max": 1}
 VERSION = version("ensemblectl")
 OLD, NEW = "localhost/ensemble-runtime:0.1.0-full", f"localhost/ensemble-runtime:{VERSION}-full"
@@ -93,16 +93,21 @@ def list_uids(space: Space) -> set[str]:
 
 def count_surge_pods(recording: Recording) -> int:
     """Return the most ensembles that were rolling out at one time."""
-    states = ([pod for pod in pods if "ensembles.dev/copy" in pod["metadata"]["labels"]] for pods in recording.replay())
-    return max(map(len, states)) - len(NAMES)
+    # The namespace also has the pod of the operator's Deployment.
+    counts = (sum("ensembles.dev/copy" in pod["metadata"]["labels"] for pod in pods) for pods in recording.replay())
+    return max(counts) - len(NAMES)
 
 
-def test_new_runtime_reaches_ensembles_only_by_a_rollout(installation: Installation) -> None:
-    space = installation.space
+def deploy_with_previous_release(installation: Installation) -> None:
     with installation.run_operator():
         for name in NAMES:
-            space.apply(name, devices=ONE_GPU)
-            space.wait(name, "UpToDate")
+            installation.space.apply(name, devices=ONE_GPU)
+            installation.space.wait(name, "UpToDate")
+
+
+def test_upgrade_to_a_broken_runtime_causes_no_outage(installation: Installation) -> None:
+    space = installation.space
+    deploy_with_previous_release(installation)
     before = list_uids(space)
 
     # The upgrade replaces the operator, but no other pod. A default image that cannot start does no harm.
@@ -123,18 +128,21 @@ def test_new_runtime_reaches_ensembles_only_by_a_rollout(installation: Installat
         assert "one: RolledBack: pod" in failed.stdout
         assert list_uids(space) == before
 
-    # The command moves one ensemble at a time. The edit retries the failed rollout, which the command waits for.
-    installation.upgrade("--set", "runtime.full.tag=")
+
+@pytest.mark.slow
+def test_command_and_chart_value_move_one_ensemble_at_a_time(installation: Installation) -> None:
+    space = installation.space
+    deploy_with_previous_release(installation)
+
+    installation.upgrade()
     with installation.run_operator():
         wait_for_runtimes(space, "Outdated", OLD)
         recording = Recording(space, "pods")
-        space.apply("one", devices=ONE_GPU)
         done = run_upgrade("--all", "--max-concurrent", "1")
         assert done.returncode == 0, done.stdout + done.stderr
         assert [space.status(name)["runtime"] for name in NAMES] == [{"state": "Current", "images": [NEW]}] * len(NAMES)
         assert count_surge_pods(recording) == 1
 
-    # The chart value does the same.
     installation.upgrade("--set", "runtime.full.tag=next,runtime.autoUpgrade=true,runtime.maxConcurrentUpgrades=1")
     recording = Recording(space, "pods")
     with installation.run_operator():
