@@ -49,7 +49,7 @@ class Incident:
         self.space.wait("e", "UpToDate")
 
     def wait_for_fault(self) -> None:
-        wait_for(lambda: self.reason in self._list_reasons(), f"the reason {self.reason}", 60)
+        wait_for(lambda: self.reason in self._list_reasons(), f"the reason {self.reason}")
 
     def follow(self, value: object, **spec: Any) -> Manifest:
         """Wait for the fault, merge a value into the remedy's field, and return the spec of a recovered pod."""
@@ -66,7 +66,7 @@ class Incident:
             is_healthy = not {self.reason, "NoLoadData"} & self._list_reasons()
             return is_healthy and self.space.is_current("e", "UpToDate") and self.space.is_current("e", "Ready")
 
-        wait_for(has_recovered, f"the recovery from {self.reason}", 60)
+        wait_for(has_recovered, f"the recovery from {self.reason}")
         pods = self.space.pods("e")
         assert all(map(is_ready, pods))
         return dict(pods[0]["spec"])
