@@ -45,6 +45,7 @@ from ensemble_runtime.commands.table import DESCRIBE, RESOLVE
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
 from ensemble_runtime.config.model_description import (
     DescriptionRequest,
+    ResolvedModel,
     SampleColumn,
     TokenizerInfo,
 )
@@ -77,24 +78,34 @@ def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[s
         if file.source is None:
             found.append(file)
             continue
-        reject_remote_ensemble(file.source, [model.name for model in records[file.source] if model.is_optional])
-        for model in records[file.source]:
-            for line in model.notes:
-                note(line)
-            if model.guesses and model.file is None and not file.is_from_folder:
-                raise ModelInvalidError(model.guesses[0])
+        models = records[file.source]
+        found += _list_source_files(file, models, earlier=found)
+        for model in models:
             guesses += model.guesses
-            if (
-                model.file is not None
-                and is_bucket_uri(file.source)
-                and any(model.file == other.uri for other in found)
-            ):
-                note(f"skipped {model.name} (listed twice)")
-            elif model.file is not None:
-                uri = model.file if "://" in model.file else None
-                path = Path("/", model.name) if uri else Path(model.file)
-                found.append(ModelFile(path, uri, file.is_from_folder or model.is_optional, file.source, model))
     return found, guesses
+
+
+def _list_source_files(
+    argument: ModelFile, models: Sequence[ResolvedModel], earlier: Sequence[ModelFile]
+) -> list[ModelFile]:
+    """Return the files of one source, and print its notes. Folders and globs of a bucket may overlap."""
+    source = str(argument.source)
+    reject_remote_ensemble(source, [model.name for model in models if model.is_optional])
+    earlier_uris = {file.uri for file in earlier}
+    files = []
+    for model in models:
+        for line in model.notes:
+            note(line)
+        if model.file is None:
+            if model.guesses and not argument.is_from_folder:
+                raise ModelInvalidError(model.guesses[0])
+        elif is_bucket_uri(source) and model.file in earlier_uris:
+            note(f"skipped {model.name} (listed twice)")
+        else:
+            uri = model.file if "://" in model.file else None
+            path = Path("/", model.name) if uri else Path(model.file)
+            files.append(ModelFile(path, uri, argument.is_from_folder or model.is_optional, source, model))
+    return files
 
 
 def _naming_path(file: ModelFile) -> Path:

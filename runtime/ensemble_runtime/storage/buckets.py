@@ -73,7 +73,7 @@ def _list_files(uri: str, **options: bool) -> BucketFolder | None:
     root = uri[: wildcard.start()].rpartition("/")[0] if wildcard else uri.rstrip("/")
     if "://" not in root:
         raise ModelUnavailableError(f"{redact_uri(uri)}: expected the name of a bucket, without wildcards")
-    filesystem, path = resolve_filesystem(root, **options)
+    filesystem, path = resolve_filesystem(root, "a path", **options)
     path = path.rstrip("/")
     pattern = path + uri.removeprefix(root).rstrip("/")
     with contextlib.suppress(FileNotFoundError):
@@ -81,14 +81,14 @@ def _list_files(uri: str, **options: bool) -> BucketFolder | None:
             return None
 
     matches = filesystem.glob(pattern, detail=True) if wildcard else {path: {"type": "directory"}}
-    entries = {}
+    entries: dict[str, Any] = {}
     for key, entry in matches.items():
         if entry["type"] == "directory":
             entries |= filesystem.find(key, detail=True)
         elif not uri.endswith("/"):
             entries[key] = entry
 
-    sizes = {}
+    sizes: dict[str, int] = {}
     for key, entry in entries.items():
         is_file = entry["type"] == "file" and not key.endswith("/")  # web consoles store a marker for each folder
         if is_file and key.startswith(f"{path}/"):
