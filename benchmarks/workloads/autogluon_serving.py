@@ -32,7 +32,6 @@ import yaml
 from benchmarks.harness.common import Effort, Report, alternate, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, latency, throughput
 from benchmarks.harness.peer import install_mosec
-from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port
 from benchmarks.workloads import autogluon_predictors
 
@@ -133,8 +132,9 @@ def start_process() -> ProcessPoolExecutor:
 def serve_ensemble(recipe: str) -> Iterator[tuple[str, int]]:
     """Run `ensemblectl up`, and yield the URL of predictions and the pid."""
     port = free_port()
-    command = [*CLI, "up", str(provide_manifest(recipe)), "--port", str(port), "--wait-for-profiles"]
-    with closing(Server(command, {})) as server:
+    manifest = provide_manifest(recipe)
+    command = [*CLI, "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
+    with closing(Server(command, {"XDG_CACHE_HOME": str(manifest.parent / "cache")})) as server:
         url = f"http://127.0.0.1:{port}/v1/models/churn:predict"
         server.first_answer(build_request(url, recipe, 1), 900)
         yield url, server.pid
@@ -180,7 +180,7 @@ def compare_record(recipe: str, effort: Effort) -> list[list[str]]:
     """Measure the latency of one JSON record."""
     with start_process() as process:
         expected = process.submit(predict_in_process, recipe, CHECKED_RECORDS).result()
-        with fresh_profiles(), serve_ensemble(recipe) as (url, _):
+        with serve_ensemble(recipe) as (url, _):
             requests = build_record_requests(url, recipe)
             for body, probabilities in zip([requests.body, *requests.further_bodies], expected, strict=False):
                 require_same_results(Target(url, JSON, body), probabilities[None])
