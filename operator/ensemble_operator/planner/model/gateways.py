@@ -10,10 +10,10 @@ GATEWAY_REQUESTS = 30_000
 """Small requests per second of one gateway, measured by `benchmarks/serving/gateway_floor.py`."""
 GATEWAY_BYTES = 3.9e9
 """Bytes per second of large request bodies that one gateway reads, from the same benchmark."""
-GRPC_SECONDS = 500e-6
+GRPC_SECONDS = 800e-6
 """A gateway's CPU time for a small gRPC call, measured by `benchmarks/serving/grpc_beside_empty.py`."""
-JSON_SECONDS = 90e-6
-JSON_VALUE_SECONDS = 0.25e-6
+JSON_SECONDS = 70e-6
+JSON_VALUE_SECONDS = 0.5e-6
 """A gateway's CPU time for a JSON request and for each of its values, on `benchmarks/workloads/records.py`."""
 
 

@@ -102,9 +102,9 @@ def conditions(written):
     ("rate", "says", "expected"),
     [
         (29_000, {}, None),
-        (29_000, {"inputs": [TABLE]}, "1 gateway can read about 10,989 rows/s as JSON records; set serving.gateways"),
+        (29_000, {"inputs": [TABLE]}, "1 gateway can read about 13,889 rows/s as JSON records; set serving.gateways"),
         (29_000, {"inputs": [TABLE], "objective": {"requestRows": 8}}, None),
-        (5_000, {"serving": {"grpcPort": 8001}}, "1 gateway can read about 2,000 rows/s over gRPC; set serving"),
+        (5_000, {"serving": {"grpcPort": 8001}}, "1 gateway can read about 1,250 rows/s over gRPC; set serving"),
         (100_000, {}, "1 gateway can read about 30,000 rows/s; set serving.gateways to 4, each with its own core"),
         (100_000, {"serving": {"gateways": 4}}, None),
         (100_000, {"objective": {"requestRows": 8}}, None),
