@@ -184,7 +184,7 @@ def test_autoscaling_and_analyzed_update_from_a_private_store_work_under_the_pol
     )
     namespace = ensemble.space.namespace
     for model in (first, retrained):  # by these profiles, any steady load needs a second replica
-        machines.plane.kubectl("apply", "-f", "-", manifests=[profile(model, namespace, seconds=1.0)])
+        machines.plane.admin.apply(profile(model, namespace, seconds=1.0))
     stranger = started(machines, namespace, "stranger")
     client = started(machines, namespace, "client", **{"may-predict": "true"})
 
