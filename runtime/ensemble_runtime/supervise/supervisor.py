@@ -179,7 +179,8 @@ class Supervisor:
         processes = range(len(geometry.processes))
         self._transform_workers = {format_transform_role(worker): worker for worker in range(arena.transforms.count)}
         roles = [COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
-        if any(map(self._from_fork_server, processes)):
+        self._uses_fork_server = any(map(self._from_fork_server, processes))
+        if self._uses_fork_server:
             roles = [FORK_SERVER, *roles]
         self._records = {role: ProcessRecord() for role in roles}
         self._channel: socket.socket | None = None
@@ -202,6 +203,7 @@ class Supervisor:
         """Start all processes and supervise them until a signal to stop."""
         if not adopt_orphans():
             # The fork server's workers could not be supervised, so each worker imports its libraries itself.
+            self._uses_fork_server = False
             self._records.pop(FORK_SERVER, None)
         wakeup, signals = socket.socketpair()
         wakeup.setblocking(False)
@@ -288,7 +290,7 @@ class Supervisor:
         return self._kinds[process] is DeviceKind.CPU
 
     def _needs_fork_server(self, role: str) -> bool:
-        if FORK_SERVER not in self._records:
+        if not self._uses_fork_server:
             return False
         if role in self._transform_workers:  # they share its libraries
             return True
