@@ -220,9 +220,27 @@ class _SchedulingCycle:
         is_running = selection.has_served or any(pod.serving for pod in self._pods.by_owner[record.uid])
         if context.is_profiling and not is_running and not selection.spec.devices.simulated:
             return draft.block(BlockReason.WAITING, "waiting for profiles")
+        if self._should_wait_for_profilers(record.uid, selection):
+            # Background profiling would take the device that the rollout waits for.
+            draft = draft.update(profiling=replace(draft.decision.profiling, background=()))
+            return draft.block(BlockReason.WAITING, "waiting for profiling pods to terminate")
 
         # 4. Request devices.
         return self._request_devices(draft, context, self._build_demand(context, selection))
+
+    def _should_wait_for_profilers(self, uid: str, selection: Selection) -> bool:
+        """Return whether a rollout is about to start while its profiling pods are still freeing their devices.
+
+        The last profile arrives before its pod has ended. If that pod holds the only spare device, a rollout that
+        started now could not surge, and would stop a serving pod first.
+        """
+        profilers = self._pods.exiting_profilers.get(uid)
+        if not profilers or selection.has_served:
+            return False
+        revisions = {pod.pod_revision for pod in self._pods.by_owner[uid] if pod.serving}
+        starts_rollout = bool(revisions) and selection.rollout.pod_revision not in revisions
+        # A pod on a lost node may never end.
+        return starts_rollout and not self._find_unavailable_nodes(profilers)
 
     def _prepare_fallback(self, record: EnsembleRecord, blocked: Draft) -> Draft | None:
         """Prepare the last good spec in place of a blocked one, or return None if that cannot be planned either."""

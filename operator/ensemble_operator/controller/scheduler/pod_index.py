@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 
 from ensemble_operator.controller.decision import ClusterState, ObjectKey
+from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind
 
 
@@ -29,6 +31,8 @@ class PodIndex:
         """The devices of the pods that have not ended."""
         self.stuck_slots: set[Slot] = set()
         """The devices of pods that are still terminating after their deadline."""
+        self.exiting_profilers: dict[str | None, list[AdoptedPod]] = defaultdict(list)
+        """By the UID of their ensemble, the profiling pods that still hold devices, but will soon free them."""
         by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for key in sorted(managed):
             pod = cache.adopt(managed[key].uid, managed[key])
@@ -42,8 +46,16 @@ class PodIndex:
             by_namespace[key[0]].append(pod)
             if not managed[key].has_ended:
                 self.held_devices += pod.devices
+            if _is_exiting_profiler(managed[key]):
+                self.exiting_profilers[pod.owner].append(pod)
             if pod.uid in state.stuck_pods:
                 self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
         namespaces = {namespace for namespace, _ in state.ensembles}
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""
+
+
+def _is_exiting_profiler(pod: ManagedPod) -> bool:
+    """Return whether a profiling pod has finished or was deleted. The kubelet frees its devices seconds later."""
+    is_profiler = pod.labels.get(labels.COMPONENT) == labels.PROFILER
+    return is_profiler and (pod.done or pod.deleting) and not pod.has_ended

@@ -243,6 +243,46 @@ def test_new_revision_surges_or_else_replaces_in_place(scheduler):
     assert slots(instead) == slots(first)
 
 
+@pytest.fixture
+def profiled_rollout(scheduler):
+    """Return the objects of a rollout whose last profile has just arrived, and the pod that has measured it."""
+    devices = {"kinds": ["GPU"], "max": 1}
+    body = ensemble(devices=devices)
+    pods = pods_of(scheduler, decide_on(scheduler, body, profile(), node("used", 1)), body)
+    digest = "b" * 64
+    retrained = ensemble(devices=devices, member={"model": {**MODEL, "sha256": digest}})
+    objects = [retrained, node("used", 1), *pods]
+
+    (missing,) = decide_on(scheduler, *objects, node("spare", 1)).profiling.missing
+    document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, retrained).manifest())
+    (member,) = document.spec.members
+    profiler = build_profiling_objects(document, "uid-digits", member, missing.device, IMAGES, digest=digest)[-1]
+    profiler["metadata"] |= make_object("Pod", profiler["metadata"]["name"])["metadata"]
+    profiler["spec"]["nodeName"] = "spare"
+    exited = {"name": "runtime", "state": {"terminated": {"exitCode": 0}}}
+    profiler["status"] = {"phase": "Running", "containerStatuses": [exited]}
+    return [*objects, profile(digest=digest)], profiler
+
+
+def test_rollout_waits_for_the_device_of_its_last_profiling_pod(scheduler, profiled_rollout):
+    objects, profiler = profiled_rollout
+
+    waiting = decide_on(scheduler, *objects, node("spare", 1), profiler)
+    assert waiting.outcome is Outcome.FREEZE and not waiting.placement.plans
+
+    profiler["status"]["phase"] = "Succeeded"
+    surging = decide_on(scheduler, *objects, node("spare", 1), profiler)
+    assert [device.node for device in surging.placement.plans[0].devices] == ["spare"]
+
+
+def test_rollout_does_not_wait_for_a_profiling_pod_on_a_lost_node(scheduler, profiled_rollout):
+    objects, profiler = profiled_rollout
+
+    decision = decide_on(scheduler, *objects, profiler)
+
+    assert [device.node for device in decision.placement.plans[0].devices] == ["used"]
+
+
 @pytest.fixture(params=["rolling", "recreated"])
 def cordoned(request, scheduler):
     """Return spec fields, the pods on a cordoned node, and that node plus a schedulable one."""
