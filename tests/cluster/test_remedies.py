@@ -129,7 +129,8 @@ def correct_image_name(incident: Incident) -> None:
 @covers("RuntimeTooOld", "spec.placement.image")
 def name_rebuilt_image(incident: Incident) -> None:
     incident.serve(placement={"image": "team/runtime:1"})
-    incident.fail_container("CrashLoopBackOff", exitCode=2, message="ensemble-runtime: error: unrecognized arguments")
+    message = "ensemble-runtime: error: unrecognized arguments: --new-option"
+    incident.fail_container("CrashLoopBackOff", exitCode=2, message=message)
     assert incident.follow("team/runtime:2")["containers"][0]["image"] == "team/runtime:2"
 
 
