@@ -19,7 +19,7 @@ from support import autogluon_predictors, built_images, third_party
 from support.hub_models import provide_distilbert
 from support.nnunet.folders import provide_nnunet, provide_two_folds
 from support.testbed import enclosure, images
-from support.yolo.models import provide_exports, provide_folds
+from support.yolo.models import provide_exports, provide_folds, provide_python
 
 Providers = Mapping[str, Callable[[], object]]
 
@@ -33,7 +33,10 @@ def provide_image(image: images.Image) -> None:
 SYSTEM: Providers = {
     # Training needs no network, but CI has an idle core for it during the static checks.
     "autogluon": partial(autogluon_predictors.provide_predictor, "multiclass"),
+    # Trained models outlive the environments, which depend on the interpreter and on the locked packages.
+    "nnunet-environment": provide_nnunet,
     "nnunet": provide_two_folds,
+    "ultralytics-environment": provide_python,
     "ultralytics": provide_folds,
     "distilbert": provide_distilbert,
 }
@@ -43,6 +46,7 @@ SLOW: Providers = {
     "autogluon": autogluon_predictors.provide_autogluon,
     "autogluon-oldest": partial(autogluon_predictors.provide_autogluon, autogluon_predictors.OLDEST),
     "nnunet": provide_nnunet,
+    "ultralytics-environment": provide_python,
     "ultralytics": provide_exports,
     "ray": third_party.provide_ray,
     "gcsfs": third_party.provide_gcsfs,
