@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from ensemble_runtime import config
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.registry import get_backend
 from ensemble_runtime.config.member import Engines
@@ -25,12 +26,13 @@ from ensemble_runtime.engines.cuda.streams import create_stream_executor, padded
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import ENGINES, load_engine
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.plugins import check_engine
 from support.engines import build_with
 from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE
 from support.gpu.member_checks import LARGEST, SMALL, Member, check_batches, save_onnx
-from support.trees import make_table, save, train
+from support.trees import make_inputs, make_table, predict, save, train
 
 SUFFIXES = {"onnx": "onnx", "torch": "pt"}
 SPECIALIZED = ("attention", "float16", "int8", "tensorrt")
@@ -69,9 +71,32 @@ def test_model_engine_matches_reference_and_leaves_it_usable(name: str, tmp_path
     assert not load_engine(name).applies(ModelTarget(member.member, object(), *files))
 
 
-@pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.")])
+@pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.cpu.")])
 def test_tree_engine_conforms(name: str, tmp_path: Path) -> None:
     check_engine(name, save(train("LightGBM", make_table()), tmp_path))
+
+
+@pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.fusion.")])
+def test_tree_fusion_engine_returns_outputs_of_all_members(name: str, tmp_path: Path) -> None:
+    table = make_table(seed=9)
+    inputs, rows = make_inputs(table)
+    outputs = (config.TensorSpec(name="y", datatype="FP32", shape=(2,)),)
+    engines = Engines(pin=("trees.cpu.numba", name))  # both skip small models
+    folds = [train("LightGBM", make_table(seed=seed)) for seed in range(2)]
+    paths = [save(fold, tmp_path, f"fold{index}.txt") for index, fold in enumerate(folds)]
+    members = []
+    models = []
+    for path in paths:
+        source = config.ModelSource(uri=path.as_uri(), format="LightGBM")
+        members.append(config.Member(name=path.stem, model=source).model_copy(update={"engines": engines}))
+        models.append(load_member(members[-1], path, inputs, outputs, CORE))
+
+    fused = build_with(name, FusionGroup(members, models, paths, inputs, outputs, CORE))
+
+    for actual, fold in zip(fused.predict(rows), folds, strict=True):
+        np.testing.assert_allclose(actual, predict(fold, table), atol=1e-6)
+    np.testing.assert_allclose(models[0].predict(rows)[0], predict(folds[0], table), atol=1e-6)
+    assert not load_engine(name).applies(FusionGroup(members, [object()] * 2, paths, inputs, outputs, CORE))
 
 
 def scale_outputs(predict, factor: float):
