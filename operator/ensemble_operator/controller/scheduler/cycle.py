@@ -217,8 +217,7 @@ class _SchedulingCycle:
         draft, context = self._survey(record, selection, outcome)
         if selection.rollout.pod_revision is None:
             return draft.block(BlockReason.WAITING, _describe_unknown_digests(spec, digests))
-        is_running = selection.has_served or any(pod.serving for pod in self._pods.by_owner[record.uid])
-        if context.is_profiling and not is_running and not selection.spec.devices.simulated:
+        if context.is_profiling and self._is_first_start(record.uid, selection):
             return draft.block(BlockReason.WAITING, "waiting for profiles")
         if self._should_wait_for_profilers(record.uid, selection):
             # Background profiling would take the device that the rollout waits for.
@@ -227,6 +226,11 @@ class _SchedulingCycle:
 
         # 4. Request devices.
         return self._request_devices(draft, context, self._build_demand(context, selection))
+
+    def _is_first_start(self, uid: str, selection: Selection) -> bool:
+        """Return whether a spec for real devices has never served, and its ensemble has no serving pod."""
+        is_running = selection.has_served or any(pod.serving for pod in self._pods.by_owner[uid])
+        return not is_running and not selection.spec.devices.simulated
 
     def _should_wait_for_profilers(self, uid: str, selection: Selection) -> bool:
         """Return whether a rollout is about to start while its profiling pods are still freeing their devices.
