@@ -30,7 +30,9 @@ from benchmarks.workloads import records_models as models
 
 CLI = ("-m", "ensemble_operator.cli.main")
 WARM_SECONDS = 0.5
-CHECKED_RECORDS = 200
+CHECKED_REQUESTS = 4
+CHECKED_RECORDS = 50
+"""The records of each checked request. With 400 columns, they stay below the gateway's limit for JSON."""
 OURS = "ensemblectl"
 HEADER = (
     "ensemble",
@@ -146,8 +148,12 @@ def require_same_predictions(our_url: str, peer_url: str, peer: Peer, folder: Pa
     """Raise RuntimeError if a peer's probabilities differ from ours."""
     predictions = []
     for url in (our_url, peer_url):
-        response = ask(build_requests(url, folder, CHECKED_RECORDS), 60)
-        predictions.append(json.loads(response)["predictions"])
+        requests = build_requests(url, folder, CHECKED_RECORDS)
+        rows = []
+        for body in [requests.body, *requests.further_bodies][:CHECKED_REQUESTS]:
+            response = ask(Target(url, {"Content-Type": "application/json"}, body), 60)
+            rows += json.loads(response)["predictions"]
+        predictions.append(rows)
     is_equal = np.isclose(*predictions, rtol=0, atol=1e-5).all(axis=1)
     # The converter rounds thresholds to FP32, so a value that equals a threshold can take the other branch.
     required_share = 0.8 if peer.uses_onnx else 1
