@@ -22,14 +22,16 @@ from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.verification.members import ServedRows, start_server
 from ensemble_operator.verification.rows import Arrays, take_rows
 from ensemble_runtime.compare.differences import ValuePair
-from ensemble_runtime.compare.samples import SampleBatch, Samples, write_samples
+from ensemble_runtime.compare.samples import MAX_BYTES, SampleBatch, Samples, write_samples
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.config.tolerances import get_tolerance
-from ensemble_runtime.config.verification import hash_member
+from ensemble_runtime.config.verification import hash_member, list_compactable_outputs
 
 _ROWS = 32
 _TARGET_BYTES = 8 * 2**20
 """Large images and masks get fewer rows, because every replica downloads and runs them at its start."""
+_MAX_WHOLE_BYTES = MAX_BYTES - 2**20
+"""Outputs that fit into the file beside its headers stay whole, so that the previous release's runtime reads them."""
 
 
 def record_samples(manifest: Manifest, server: OfflineServer, served: ServedRows) -> Samples:
@@ -114,7 +116,17 @@ def _record(spec: EnsembleSpec, server: OfflineServer, inputs: Arrays) -> Sample
     for batch, response in zip(batches, responses, strict=True):
         outputs = {name: {x.name: response[f"{x.name}@{name}"] for x in spec.outputs} for name in digests}
         recorded.append(SampleBatch(batch, outputs))
+    if sum(map(_count_batch_bytes, recorded)) > _MAX_WHOLE_BYTES:
+        names = list_compactable_outputs(spec.inputs, spec.outputs)
+        recorded = [batch.compact(names) for batch in recorded]
     return Samples(digests, recorded)
+
+
+def _count_batch_bytes(batch: SampleBatch) -> int:
+    size = 0
+    for tensors in (batch.inputs, *batch.outputs.values()):
+        size += sum(map(_count_bytes, tensors.values()))
+    return size
 
 
 def _split_by_shape(inputs: Arrays) -> list[Arrays]:

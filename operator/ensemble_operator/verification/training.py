@@ -28,7 +28,8 @@ from ensemble_operator.verification.rows import Arrays
 from ensemble_runtime.commands.library_check import MemberCheck, Outcome, UnverifiedReason
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair
-from ensemble_runtime.compare.samples import SampleBatch, Samples, Tensors, read_samples
+from ensemble_runtime.compare.samples import Samples, Tensors, read_samples
+from ensemble_runtime.compare.subsets import match_subset
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import EnsembleError
@@ -135,7 +136,8 @@ def _run_samples(server: OfflineServer, members: Sequence[Member], samples: Samp
         for member in members:
             tolerance = find_member_tolerance(server, member)
             for name, stored in _decode_texts(batch.outputs[member.name]).items():
-                values = ValuePair(served=outputs[f"{name}@{member.name}"], expected=stored)
+                served = match_subset(outputs[f"{name}@{member.name}"], batch.full_shapes.get(name))
+                values = ValuePair(served=served, expected=stored)
                 comparisons[member.name].append(compare_pair(name, server.model.outputs[name], values, rows, tolerance))
     return comparisons
 
@@ -150,5 +152,5 @@ def _remove_members(samples: Samples, names: Collection[str]) -> Samples:
         return samples
     note(f"replicas will not check {format_names(sorted(names))}; record their samples with --training-env")
     members = {name: digests for name, digests in samples.members.items() if name not in names}
-    batches = [SampleBatch(batch.inputs, {name: batch.outputs[name] for name in members}) for batch in samples.batches]
+    batches = [replace(batch, outputs={name: batch.outputs[name] for name in members}) for batch in samples.batches]
     return Samples(members, batches)

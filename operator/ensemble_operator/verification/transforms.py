@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.inference import RequestSender, is_ragged, split_rows
 from ensemble_operator.data.inputs import DataOptions
@@ -25,6 +26,8 @@ from ensemble_runtime.util.npz import write_npz
 
 TRANSFORMS = "(transforms)"
 _MAX_ROW_BYTES = 2**27
+_MAX_OUTPUT_BYTES = 2**30
+"""Every member's outputs for all rows are in memory at once."""
 _ROWS_PER_REQUEST = 256
 
 
@@ -66,7 +69,8 @@ def check_members_on_rows(
         compare = compare and len(on_photos) < len(served.spec.members)
         if not compare and not record:
             return on_photos, None
-        rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=_MAX_ROW_BYTES))
+        max_bytes = _limit_input_bytes(served.spec)
+        rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=max_bytes))
         source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items))
         write_npz(source.path, rows.inputs)
         served_rows = serve_rows(server, source)
@@ -76,6 +80,15 @@ def check_members_on_rows(
         is_mismatch = any(check.is_mismatch for check in checks)
         samples = record_samples(manifest, server, served_rows) if record and not is_mismatch else None
     return checks, samples
+
+
+def _limit_input_bytes(spec: EnsembleSpec) -> int:
+    """Return the size of the rows to check. The logits of a 3-D patch can be a hundred times as large as the patch."""
+    if not all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs)):
+        return _MAX_ROW_BYTES
+    output_bytes = len(spec.members) * sum(tensor.row_bytes for tensor in spec.outputs)
+    rows = max(1, _MAX_OUTPUT_BYTES // output_bytes)
+    return min(_MAX_ROW_BYTES, rows * spec.row_bytes)
 
 
 def _keep_commonest_shape(rows: ItemRows) -> ItemRows:

@@ -2,6 +2,8 @@
 
 A samples file is a zip archive, which `numpy.load` opens too. It holds ``samples.json`` and one ``.npy`` entry for each
 tensor, and no pickle. Rows of one shape form a batch, so texts and tables need one batch, and ragged rows several.
+
+Version 2 adds outputs of which only a subset is stored. A file without those has version 1, for earlier runtimes.
 """
 
 from __future__ import annotations
@@ -10,19 +12,20 @@ import hashlib
 import io
 import zipfile
 import zlib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import BaseModel, Field, ValidationError
 
 from ensemble_runtime.compare.member_digests import MemberDigests
+from ensemble_runtime.compare.subsets import MAX_VALUES, is_large_row, take_subset
 from ensemble_runtime.errors import ManifestError
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 MAX_ROWS = 256
 MAX_BYTES = 64 * 2**20
 """The limit of the file, and of its content when it is decompressed."""
@@ -42,11 +45,26 @@ class SampleBatch:
     inputs: Tensors
     outputs: Mapping[str, Tensors]
     """Each member's outputs, as `return_members` returns them."""
+    full_shapes: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    """The shape of a row, for each output that holds only the result of `take_subset`."""
 
     @property
     def rows(self) -> int:
         """The number of rows."""
         return len(next(iter(self.inputs.values())))
+
+    def compact(self, names: Collection[str]) -> SampleBatch:
+        """Return the batch with a subset in place of each of these outputs, if its rows are large."""
+        full_shapes = dict(self.full_shapes)
+        outputs = {member: dict(tensors) for member, tensors in self.outputs.items()}
+        for name in names:
+            shapes = {tensors[name].shape[1:] for tensors in outputs.values()}
+            if len(shapes) != 1 or not is_large_row(*shapes):
+                continue
+            (full_shapes[name],) = shapes
+            for tensors in outputs.values():
+                tensors[name] = take_subset(tensors[name])
+        return SampleBatch(self.inputs, outputs, full_shapes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +86,7 @@ class _BatchEntries(BaseModel):
 
     inputs: dict[str, str]
     outputs: dict[str, dict[str, str]]
+    full_shapes: dict[str, tuple[int, ...]] = Field({}, exclude_if=lambda shapes: not shapes)
 
 
 class _Header(_Version):
@@ -83,21 +102,39 @@ def write_samples(path: Path, samples: Samples) -> str:
         ManifestError: The samples are inconsistent or exceed a limit, or the file cannot be written.
     """
     try:
-        _check_samples(samples)
-        entries = _encode_entries(samples)
-        _check_size(sum(len(content) for content in entries.values()))
+        content = encode_samples(samples)
+        path.write_bytes(content)
     except ValueError as error:
         raise ManifestError(f"{path}: {error}") from error
+    except OSError as error:
+        raise ManifestError(f"{path}: {error.strerror}") from error
+    return hashlib.sha256(content).hexdigest()
+
+
+def encode_samples(samples: Samples, compression: int = zipfile.ZIP_DEFLATED) -> bytes:
+    """Return the content of a samples file.
+
+    Raises:
+        ValueError: The samples are inconsistent or exceed a limit.
+    """
+    _check_samples(samples)
+    entries = _encode_entries(samples)
+    _check_size(sum(len(content) for content in entries.values()))
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, content in entries.items():
             # Unlike a name, a ZipInfo has a fixed timestamp.
-            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
-    try:
-        path.write_bytes(buffer.getvalue())
-    except OSError as error:
-        raise ManifestError(f"{path}: {error.strerror}") from error
-    return hashlib.sha256(buffer.getvalue()).hexdigest()
+            archive.writestr(zipfile.ZipInfo(name), content, compression)
+    return buffer.getvalue()
+
+
+def decode_samples(file: Path | IO[bytes]) -> Samples:
+    """Decode a samples file. `read_samples` lists what a damaged one raises."""
+    with zipfile.ZipFile(file) as archive:
+        _check_size(sum(entry.file_size for entry in archive.infolist()))
+        samples = _decode_entries(archive)
+    _check_samples(samples)
+    return samples
 
 
 def read_samples(path: Path) -> Samples:
@@ -108,10 +145,7 @@ def read_samples(path: Path) -> Samples:
     """
     try:
         _check_size(path.stat().st_size)
-        with zipfile.ZipFile(path) as archive:
-            _check_size(sum(entry.file_size for entry in archive.infolist()))
-            samples = _decode_entries(archive)
-        _check_samples(samples)
+        samples = decode_samples(path)
     except OSError as error:
         raise ManifestError(f"verification: {path}: {error.strerror or error}; {_REMEDY}") from error
     except (ValidationError, KeyError, EOFError, MemoryError, RuntimeError, zipfile.BadZipFile, zlib.error) as error:
@@ -135,10 +169,9 @@ def _encode_entries(samples: Samples) -> dict[str, bytes]:
     for batch in samples.batches:
         inputs = add_tensors(batch.inputs)
         outputs = {member: add_tensors(tensors) for member, tensors in batch.outputs.items()}
-        batches.append(_BatchEntries(inputs=inputs, outputs=outputs))
-    header = _Header(
-        version=FORMAT_VERSION, members=dict(samples.members), batches=batches, as_trained=samples.as_trained
-    )
+        batches.append(_BatchEntries(inputs=inputs, outputs=outputs, full_shapes=dict(batch.full_shapes)))
+    version = FORMAT_VERSION if any(batch.full_shapes for batch in batches) else 1
+    header = _Header(version=version, members=dict(samples.members), batches=batches, as_trained=samples.as_trained)
     return {_HEADER: header.model_dump_json().encode(), **entries}
 
 
@@ -154,8 +187,8 @@ def _encode_array(values: NDArray[Any]) -> bytes:
 def _decode_entries(archive: zipfile.ZipFile) -> Samples:
     text = _read_entry(archive, _HEADER)
     version = _Version.model_validate_json(text).version
-    if version != FORMAT_VERSION:
-        raise ValueError(f"got format version {version}, expected {FORMAT_VERSION}")
+    if not 1 <= version <= FORMAT_VERSION:
+        raise ValueError(f"got format version {version}, expected 1 to {FORMAT_VERSION}")
     header = _Header.model_validate_json(text)
     unread = set(archive.namelist())
 
@@ -169,7 +202,7 @@ def _decode_entries(archive: zipfile.ZipFile) -> Samples:
     batches = []
     for batch in header.batches:
         outputs = {member: read_tensors(entries) for member, entries in batch.outputs.items()}
-        batches.append(SampleBatch(read_tensors(batch.inputs), outputs))
+        batches.append(SampleBatch(read_tensors(batch.inputs), outputs, batch.full_shapes))
     return Samples(header.members, batches, header.as_trained)
 
 
@@ -187,7 +220,7 @@ def _decode_array(content: bytes) -> NDArray[Any]:
 
 def _check_size(size: int) -> None:
     if size > MAX_BYTES:
-        raise ValueError(f"got {size:,} bytes of samples, expected at most {MAX_BYTES:,}; use fewer rows")
+        raise ValueError(f"got {size:,} bytes of samples, expected at most {MAX_BYTES:,}; use smaller or fewer rows")
 
 
 def _check_samples(samples: Samples) -> None:
@@ -198,6 +231,15 @@ def _check_samples(samples: Samples) -> None:
         row_counts = {values.shape[:1] for values in tensors}
         if len(row_counts) > 1 or not all(values.ndim and values.size for values in tensors):
             raise ValueError("expected the same number of rows in all tensors of a batch, and no empty tensor")
+        _check_subsets(batch)
     rows = sum(batch.rows for batch in samples.batches)
     if not 1 <= rows <= MAX_ROWS:
         raise ValueError(f"got {rows} rows, expected 1 to {MAX_ROWS}")
+
+
+def _check_subsets(batch: SampleBatch) -> None:
+    for name, shape in batch.full_shapes.items():
+        for tensors in batch.outputs.values():
+            is_subset = name in tensors and tensors[name].shape[1:] == (MAX_VALUES,)
+            if not is_subset or not is_large_row(shape):
+                raise ValueError(f"expected {MAX_VALUES} values of each row of output '{name}'")

@@ -11,7 +11,7 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 
 from ensemble_runtime.compare.member_digests import MemberDigests
-from ensemble_runtime.config.base import ObjectName, Predictions, Schema, Sha256, optional
+from ensemble_runtime.config.base import ObjectName, OutputKind, Predictions, Schema, Sha256, optional
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
 
 SAMPLES_FORMAT = "Samples"
@@ -90,6 +90,13 @@ def hash_member(
     settings_sha256 = hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
     prepare_sha256 = None if member.prepare is None else member.prepare.sha256
     return MemberDigests(model=model_sha256, prepare=prepare_sha256, settings=settings_sha256)
+
+
+def list_compactable_outputs(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]) -> list[str]:
+    """Return the outputs for which a subset of the values may stand. Boxes have no fixed order, and stacks read all."""
+    if any(spec.stack is not None for spec in inputs):
+        return []
+    return [spec.name for spec in outputs if spec.kind is not OutputKind.DETECTION]
 
 
 def _dump_input(spec: TensorSpec) -> dict[str, object]:

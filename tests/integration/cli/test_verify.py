@@ -10,14 +10,17 @@ from pathlib import Path
 import joblib
 import lightgbm
 import numpy as np
+import onnx
 import pandas as pd
 import pytest
+import yaml
 from sklearn.linear_model import LogisticRegression
 from typer.testing import CliRunner
 
 from ensemble_operator.cli.main import app
 from ensemble_operator.inference import Ensemble
 from ensemble_operator.manifest_file import read_manifest
+from ensemble_operator.verification import samples as sample_recording
 from ensemble_operator.verification.members import start_server
 from ensemble_runtime.compare.samples import Samples, read_samples, write_samples
 from ensemble_runtime.errors import DataError, EnsembleError, StartupError
@@ -83,6 +86,44 @@ def test_written_samples_are_pinned_and_served(folder: Path) -> None:
     samples = read_samples(folder / "written.samples.npz")
     assert [batch.rows for batch in samples.batches] == [32]
     assert read_manifest(manifest).ensemble.spec.verification.uri.endswith("/written.samples.npz")
+
+
+@pytest.mark.slow
+def test_large_outputs_are_written_as_subsets_that_replicas_check(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    graph = """<ir_version: 8, opset_import: ["": 17]> g (float[n,2,40,40,40] x) => (float[n,2,40,40,40] y) {
+        y = Sin(x)
+    }"""
+    onnx.save(onnx.parser.parse_model(graph), folder / "fold.onnx")
+    np.save(folder / "patch.npy", np.random.default_rng(0).random((1, 2, 40, 40, 40), "f4"))
+    tensor = {"datatype": "FP32", "shape": [2, 40, 40, 40]}
+    model = {"uri": "file://./fold.onnx", "format": "ONNX"}
+    spec = {
+        "inputs": [{"name": "x", **tensor}],
+        "outputs": [{"name": "y", "kind": "Regression", **tensor}],
+        "members": [{"name": "fold", "model": model, "batchSizes": [1]}],
+        "combination": {"rule": "Mean"},
+        "serving": {"queueRows": 2},
+    }
+    manifest = folder / "patches.yaml"
+    manifest.write_text(yaml.safe_dump(yaml.safe_load((folder / "ensemble.yaml").read_text()) | {"spec": spec}))
+    monkeypatch.setattr(sample_recording, "_MAX_WHOLE_BYTES", 0)
+
+    code, _, messages = run("verify", manifest, "--data", "patch.npy", "--write")
+
+    assert code == 0, messages
+    path = folder / "patches.samples.npz"
+    samples = read_samples(path)
+    (batch,) = samples.batches
+    assert batch.full_shapes == {"y": (2, 40, 40, 40)}
+    Ensemble.load(manifest).close()
+
+    pinned = read_manifest(manifest).ensemble.spec.verification.sha256
+    batch.outputs["fold"]["y"][0, -1] += 0.1
+    manifest.write_text(manifest.read_text().replace(pinned, write_samples(path, samples)))
+    with pytest.raises(EnsembleError, match=f"code {MISMATCH_EXIT_CODE}"):
+        Ensemble.load(manifest)
 
 
 def test_python_api_checks_the_written_samples(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -15,6 +15,7 @@ from hypothesis.extra import numpy as arrays
 from ensemble_runtime.compare import samples as module
 from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.samples import MAX_ROWS, SampleBatch, Samples, read_samples, write_samples
+from ensemble_runtime.compare.subsets import MAX_VALUES, spread_positions, take_subset
 from ensemble_runtime.errors import ManifestError
 
 DIGESTS = {"a": MemberDigests("1" * 64, None, "2" * 64)}
@@ -86,9 +87,9 @@ def test_pickle_is_rejected(path):
 
 
 def test_later_version_is_named(path):
-    replace_entry(path, "samples.json", lambda _: json.dumps({"version": 2}).encode())
+    replace_entry(path, "samples.json", lambda _: json.dumps({"version": 3}).encode())
 
-    with pytest.raises(ManifestError, match="version 2, expected 1"):
+    with pytest.raises(ManifestError, match="version 3, expected 1 to 2"):
         read_samples(path)
 
 
@@ -104,3 +105,49 @@ def test_size_is_limited_before_decompression(path, monkeypatch):
 def test_too_many_rows_are_not_written(path):
     with pytest.raises(ManifestError, match=f"expected 1 to {MAX_ROWS}"):
         write_samples(path, make_samples(np.ones(MAX_ROWS + 1)))
+
+
+def read_header(path):
+    with zipfile.ZipFile(path) as archive:
+        return json.loads(archive.read("samples.json"))
+
+
+def test_large_output_is_stored_as_a_subset(path):
+    mask = np.random.default_rng(0).random((2, 3, 200, 200), "f4")
+    batch = SampleBatch({"x": np.ones((2, 3))}, {"a": {"mask": mask, "score": np.ones((2, 5))}})
+    write_samples(path, Samples(DIGESTS, [batch.compact(["mask", "score"])]))
+
+    (stored,) = read_samples(path).batches
+
+    assert stored.full_shapes == {"mask": (3, 200, 200)}
+    np.testing.assert_array_equal(stored.outputs["a"]["mask"], take_subset(mask))
+    assert stored.outputs["a"]["score"].shape == (2, 5)
+    assert read_header(path)["version"] == 2
+
+
+def test_file_without_subsets_keeps_the_first_version(path):
+    write_samples(path, make_samples(np.ones((2, 3))))
+
+    header = read_header(path)
+
+    assert header["version"] == 1
+    assert header["batches"][0].keys() == {"inputs", "outputs"}
+
+
+def test_subset_of_another_size_is_rejected(path):
+    batch = SampleBatch({"x": np.ones((1, 3))}, {"a": {"y": np.ones((1, 7))}}, {"y": (2, MAX_VALUES)})
+
+    with pytest.raises(ManifestError, match=f"expected {MAX_VALUES} values"):
+        write_samples(path, Samples(DIGESTS, [batch]))
+
+
+def test_positions_of_a_subset_never_change():
+    """Stored files hold the values at these positions."""
+    assert spread_positions(1000, 5).tolist() == [0, 618, 236, 854, 472]
+
+
+@pytest.mark.parametrize("shape", [(14, 128, 128, 128), (118, 128, 128, 128), (21, 520, 520), (3, 96, 160, 160)])
+def test_subset_covers_every_class_and_plane(shape):
+    indices = np.unravel_index(spread_positions(int(np.prod(shape)), MAX_VALUES), shape)
+
+    assert [len(np.unique(axis)) for axis in indices] == list(shape)
