@@ -28,6 +28,21 @@ class TextStore(Protocol):
         """Replace the stored string."""
 
 
+class MemoryStore:
+    """A `TextStore` that ends with its process."""
+
+    def __init__(self) -> None:
+        self._message = ""
+
+    def get(self) -> str:
+        """See `TextStore.get`."""
+        return self._message
+
+    def set(self, message: str) -> None:
+        """See `TextStore.set`."""
+        self._message = message
+
+
 class TuningCache:
     """Decisions made while loading a model, so that a restarted worker repeats neither measurements nor crashes."""
 

@@ -1,31 +1,26 @@
-"""The rows with which a loaded member is checked, and its expected outputs: from a samples file, or from a CPU."""
+"""The rows with which a loaded member is checked, and its expected outputs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
-
-from ensemble_runtime.backends.base import Array, Model, dtype_of
-from ensemble_runtime.backends.checks import find_working_length
+from ensemble_runtime.backends.base import Array, dtype_of
 from ensemble_runtime.backends.registry import get_backend
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.samples import SampleBatch, Samples
+from ensemble_runtime.compare.subsets import match_subset
 from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.verification import hash_member
-from ensemble_runtime.engines.autotune import varied_rows
 from ensemble_runtime.members.comparison import Row, describe_mismatch, split_rows
 from ensemble_runtime.members.stacked_inputs import StackedInput
 
 Batch = Sequence[Array]
 """One array for each of the manifest's inputs."""
 
-_SYNTHETIC_ROWS = 8
-_SYNTHETIC_LENGTH = 32
 _SYNTHETIC_OUTLIER_SHARE = 0.25
 
 
@@ -42,19 +37,27 @@ class Expectation:
     """The outputs of every row of the batches, in order."""
     is_synthetic: bool
     """Whether a CPU computed the outputs for synthetic inputs. Otherwise they are from the samples file."""
+    full_shapes: Sequence[Mapping[str, tuple[int, ...]]] = ()
+    """For each row, its `SampleBatch.full_shapes`. It is empty if all outputs are whole."""
 
     def find_mismatch(
         self, member: Member, path: Path, specs: Sequence[TensorSpec], actual: Sequence[Row], device: DeviceKind
     ) -> str | None:
-        """Return how a member's outputs differ, or None if they match. `path` is its model file."""
-        mismatch = describe_mismatch(specs, self.outputs, actual, self._widen(get_tolerance(member.precision, device)))
+        """Return how a member's outputs for the first rows differ, or None if they match. `path` is its model file."""
+        expected = self.outputs[: len(actual)]
+        actual = [self._match_subsets(index, specs, row) for index, row in enumerate(actual)]
+        mismatch = describe_mismatch(specs, expected, actual, self._widen(get_tolerance(member.precision, device)))
         if mismatch is None:
             return None
         # Only now, because it may read the whole file.
         precision = get_backend(member.model.format).read_lowest_precision(path)
         if precision is Precision.FP32:
             return mismatch
-        return describe_mismatch(specs, self.outputs, actual, self._widen(get_tolerance(precision)))
+        return describe_mismatch(specs, expected, actual, self._widen(get_tolerance(precision)))
+
+    def _match_subsets(self, index: int, specs: Sequence[TensorSpec], row: Row) -> Row:
+        shapes = self.full_shapes[index] if self.full_shapes else {}
+        return [match_subset(values[None], shapes.get(spec.name))[0] for spec, values in zip(specs, row, strict=True)]
 
     def _widen(self, tolerance: Tolerance) -> Tolerance:
         if not self.is_synthetic:
@@ -75,7 +78,7 @@ class StoredRows:
         inputs = [[batch.inputs[spec.name] for spec in config.inputs] for batch in self._stored]
         self._batches = [
             [values.astype(dtype_of(spec)) for spec, values in zip(config.inputs, batch, strict=True)]
-            for batch in _split_batches(inputs, batch_size)
+            for batch in split_batches(inputs, batch_size)
         ]
 
     def get_expectation(self, member: Member, model_sha256: str) -> Expectation:
@@ -100,27 +103,24 @@ class StoredRows:
         has_outputs = all(spec.name in tensors for tensors in outputs for spec in config.outputs)
         if not outputs or not has_outputs:
             raise UnverifiableError("no stored row fits the manifest; run `ensemblectl verify --write` again")
-        rows = [row for tensors in outputs for row in split_rows([tensors[spec.name] for spec in config.outputs])]
-        return Expectation(self._batches, rows, is_synthetic=False)
+        return build_expectation(member.name, config.outputs, self._stored, self._batches, is_synthetic=False)
 
 
-def compute_expectation(member: Member, reference: Model, config: RuntimeConfig, batch_size: int) -> Expectation:
-    """Run a member's reference model, which is on a CPU, on synthetic rows.
-
-    Raises:
-        UnverifiableError: Its outputs are random.
-        Exception: Any error of the model.
-    """
-    random = np.random.default_rng(0)
-    length = find_working_length(reference, config.inputs, _SYNTHETIC_LENGTH)
-    rows = [varied_rows(spec, _SYNTHETIC_ROWS, length, random) for spec in config.inputs]
-    # A GPU pads larger batches, which would change the outputs of rows that interact.
-    batches = list(_split_batches([rows], 1 if member.rows_interact else batch_size))
-    outputs = [row for batch in batches for row in split_rows(reference.predict(batch))]
-    repeated = split_rows(reference.predict(batches[0]))
-    if describe_mismatch(config.outputs, outputs[: len(repeated)], repeated, get_tolerance(Precision.FP32)):
-        raise UnverifiableError("its outputs are random")
-    return Expectation(batches, outputs, is_synthetic=True)
+def build_expectation(
+    member: str,
+    specs: Sequence[TensorSpec],
+    recorded: Sequence[SampleBatch],
+    batches: Sequence[Batch],
+    *,
+    is_synthetic: bool,
+) -> Expectation:
+    """Return a member's recorded outputs. `batches` has the same rows, as the cell runs them."""
+    rows: list[Row] = []
+    full_shapes = []
+    for batch in recorded:
+        rows += split_rows([batch.outputs[member][spec.name] for spec in specs])
+        full_shapes += [batch.full_shapes] * batch.rows
+    return Expectation(batches, rows, is_synthetic, full_shapes)
 
 
 def _add_stacked_inputs(batch: SampleBatch, config: RuntimeConfig) -> SampleBatch:
@@ -148,7 +148,7 @@ def _is_valid_input(values: Array, spec: TensorSpec) -> bool:
     return all(size <= spec.max_length if declared == -1 else size == declared for size, declared in sizes)
 
 
-def _split_batches(batches: Sequence[Batch], batch_size: int) -> Iterator[Batch]:
+def split_batches(batches: Sequence[Batch], batch_size: int) -> Iterator[Batch]:
     """Split batches into parts of 1, 2, 4, ... rows, because engines and CUDA graphs differ between batch sizes."""
     size = 1
     for batch in batches:

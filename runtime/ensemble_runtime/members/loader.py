@@ -54,6 +54,7 @@ from ensemble_runtime.members.preprocess import (
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import (
     LengthLimitedModel,
+    copy_row_independence,
     ensure_row_independence,
     find_max_length,
     limit_length,
@@ -117,6 +118,8 @@ def load_member(
     shared: PreprocessCache | None = None,
     cache: TuningCache | None = None,
     adapt: Callable[[Model], Model] | None = None,
+    *,
+    probes: bool = True,
 ) -> Model:
     """Load a member onto the device that this process is bound to; call `devices.binding.bind` first.
 
@@ -131,6 +134,7 @@ def load_member(
         shared: The cache of preprocessed rows that this member shares with others.
         cache: Results of earlier loads of this member on this device.
         adapt: Inspects or replaces the model on its engine, before pre- and postprocessing are added.
+        probes: False skips the checks of its maximum length and of its kinds of outputs, which run the model.
 
     Raises:
         ModelInvalidError: The file cannot be parsed, needs pickle without `allowPickle`, or does not fit the manifest.
@@ -159,9 +163,9 @@ def load_member(
         if preprocessed is model and preprocessed is not None and shared is not None and can_share:
             preprocessed.use_cache(shared)
         model = _decode_outputs(model, detector, cropper)
-        model = limit_length(member.name, model, inputs) if predictions else model
+        model = limit_length(member.name, model, inputs) if predictions and probes else model
         probe_cache = _select_probe_cache(member, path, device, artifacts)
-        return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache)
+        return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache, probes=probes)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {_describe_load_error(error, member, path)}") from error
     except ImportError as error:
@@ -194,8 +198,12 @@ def _decode_outputs(model: Model, detector: Detector | None, cropper: PaddingCro
     return decoding if cropper is None else cropper.wrap(decoding)
 
 
-def load_cpu_reference(member: Member, files: Files, inputs: Specs, outputs: Specs, predictions: Predictions) -> Model:
+def load_cpu_reference(
+    member: Member, files: Files, inputs: Specs, outputs: Specs, predictions: Predictions, probed: TuningCache
+) -> Model:
     """Load a member as `load_member` does, but on a CPU, without engines, and in FP32 if its file allows that.
+
+    It has passed its probes on another device, whose cache is `probed`. Repeating them on a CPU could take minutes.
 
     Raises:
         EnsembleError: It cannot run on a CPU, or there is too little memory.
@@ -203,7 +211,8 @@ def load_cpu_reference(member: Member, files: Files, inputs: Specs, outputs: Spe
     path, prepare = files
 
     def load(reference: Member, device: Device) -> Model:
-        return load_member(reference, path, inputs, outputs, device, predictions, prepare)
+        cache = copy_row_independence(probed)
+        return load_member(reference, path, inputs, outputs, device, predictions, prepare, cache=cache, probes=False)
 
     return _load_on_cpu(member, path, load)
 

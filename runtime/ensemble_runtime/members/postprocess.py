@@ -65,6 +65,8 @@ def add_postprocessing(
     inputs: Sequence[TensorSpec],
     outputs: Sequence[TensorSpec],
     artifacts: ArtifactCache | None = None,
+    *,
+    probes: bool = True,
 ) -> Model:
     """Wrap a model so that it returns all outputs in the ensemble's form and class order, unless it already does.
 
@@ -73,6 +75,7 @@ def add_postprocessing(
         member: The member, which may declare another form and other classes.
         model: A model that returns the `read_outputs`.
         artifacts: Keeps the model's results for the synthetic rows, so that the next start need not compute them.
+        probes: False skips the checks, which run the model.
 
     Raises:
         ModelInvalidError: The results contradict the `kind` of an output.
@@ -82,7 +85,7 @@ def add_postprocessing(
         spec.has_probabilities or (spec.scores and predictions is not Predictions.VALUES) for spec in read
     )
     needs_samples = is_checked or any(spec.kind is OutputKind.BINARY for spec in read)
-    samples = _read_or_probe(member, model, inputs, artifacts) if needs_samples else None
+    samples = _read_or_probe(member, model, inputs, artifacts) if needs_samples and probes else None
     steps: list[list[_Step]] = []
     for spec, sample in zip_longest(read, samples or ()):
         declared = member.predictions or spec.predictions or predictions

@@ -28,7 +28,7 @@ from ensemble_runtime.config import Device, DeviceKind, Member, Precision, Tenso
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.cuda import find_cuda_error
-from ensemble_runtime.engines.tuning_cache import TuningCache
+from ensemble_runtime.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.storage.artifacts import ArtifactCache
 
@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 _PROBE_LENGTH = 16
 _SLOW_PROBE_SECONDS = 0.1
 _SLOW_ROW_SECONDS = 0.08
+_UNBATCHED_ROW_SECONDS = 5.0
+"""A CPU gains nothing from batching rows that take this long, so they run one at a time and need no probe."""
 _EXTREME_SCALE = 1000.0
 _TRACED_BATCH_SIZES = (2, 4, 8, 16, 32, 64, 128, 256, 3, 5, 6, 10, 12, 20, 24, 50, 100)
 """Batch sizes to try if a model rejects a single row, since it may have been traced with one of them."""
@@ -71,6 +73,7 @@ def ensure_row_independence(
     artifacts = artifacts if artifacts and not member.dropout else ArtifactCache()
     name, started = repr(("independent rows", member.prepare, cache.list_active())), time.monotonic()
     if artifacts.read(name) is not None:
+        cache[_BATCH_SIZE_KEY] = 0
         return model
     if cache.is_postponed() and _is_single_row_slow(model, inputs):
         # Single rows cannot interact, and batches would gain little. The model is probed when it is autotuned.
@@ -82,22 +85,35 @@ def ensure_row_independence(
     return found
 
 
-def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec]) -> bool:
+def copy_row_independence(cache: TuningCache) -> TuningCache:
+    """Return a new cache that holds only the result of `ensure_row_independence`, if there is one."""
+    copy = TuningCache(MemoryStore())
+    known = cache[_BATCH_SIZE_KEY]
+    if known is not None:
+        copy[_BATCH_SIZE_KEY] = known
+    return copy
+
+
+def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], seconds: float = _SLOW_ROW_SECONDS) -> bool:
     """Return whether the model accepts one row, and takes so long for it that the probe would delay the start."""
     random = np.random.default_rng(1)
     row = [random_rows(spec, 1, _PROBE_LENGTH, random) for spec in inputs]
     started = time.thread_time()  # excludes the members that load on the same core
     outputs = try_predict(model, row)
-    is_slow = time.thread_time() - started >= _SLOW_ROW_SECONDS
+    is_slow = time.thread_time() - started >= seconds
     return is_slow and outputs is not None and all(values.shape[:1] == (1,) for values in outputs)
 
 
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
     random, length = np.random.default_rng(1), find_working_length(model, inputs, _PROBE_LENGTH)
     row, other = ([random_rows(spec, 1, length, random) for spec in inputs] for _ in range(2))
+    started = time.thread_time()
     alone = try_predict(model, row)
     if alone is None:
         return _with_traced_batch_size(member, model, row)
+    was_slow = device.kind is DeviceKind.CPU and time.thread_time() - started >= _UNBATCHED_ROW_SECONDS
+    if was_slow and _is_single_row_slow(model, inputs, _UNBATCHED_ROW_SECONDS):  # a first call may only have compiled
+        return FixedBatchModel(model, 1)
     if len(alone[0]) != 1:
         return model  # the first axis is not the batch axis; warm-up reports this
     pair = try_predict(model, _concatenate(other, row))

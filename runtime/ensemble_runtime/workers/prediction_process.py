@@ -28,6 +28,7 @@ from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import REFERENCE
 from ensemble_runtime.errors import EnsembleError, VerificationError
+from ensemble_runtime.members.cpu_comparison import CpuComparison
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
@@ -74,7 +75,8 @@ def create_instance(
     """
     uploads = beside.uploads if isinstance(beside, GpuInstance) else None
     instance = _load_instance(arena, cells, device, models, doorbells, uploads)
-    checks = {cell: CellCheck(arena, cell, models) for cell in cells if arena.geometry.computed[cell]}
+    cpu = CpuComparison(arena.config)
+    checks = {cell: CellCheck(arena, cell, models, cpu) for cell in cells if arena.geometry.computed[cell]}
     mismatches = _find_mismatches(arena, instance, checks)
     if mismatches and all(_list_engines(arena, cell) for cell in mismatches):
         # The models are loaded again, because some engines replace their reference model.

@@ -1,23 +1,28 @@
 """Checks that a cell, on its device and engines, returns the outputs that its members should.
 
 The expected outputs are those of the samples file. A GPU member without stored outputs is compared with a CPU instead.
+A cell with slow rows runs only as many as fit into its time budget, provided that those match.
 """
 
 from __future__ import annotations
 
 import logging
+import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.verification import SAMPLES_KEY, VerificationState
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.members.comparison import Row, split_rows
-from ensemble_runtime.members.expectations import Batch, Expectation, StoredRows, UnverifiableError, compute_expectation
+from ensemble_runtime.members.cpu_comparison import CpuComparison
+from ensemble_runtime.members.expectations import Batch, Expectation, StoredRows, UnverifiableError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 
@@ -25,6 +30,9 @@ logger = logging.getLogger(__name__)
 
 Predict = Callable[[Batch], Sequence[Array]]
 """Computes a batch as the cell does for requests. A fused group returns the outputs of all its members in order."""
+
+_RUN_SECONDS = 30.0
+"""No further batch starts after this time, if the rows so far match."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,11 +45,25 @@ class _MemberCheck:
     expectation: Expectation
 
 
+@dataclass(slots=True)
+class _Run:
+    """The progress of a cell through a list of batches, which the members of a fused group share."""
+
+    pending: deque[Batch]
+    rows: list[Row] = field(default_factory=list)
+    seconds: float = 0.0
+
+
 class CellCheck:
     """The expected outputs of the members that one cell computes."""
 
     def __init__(
-        self, arena: Arena, cell: int, files: Mapping[str, FetchedModel], *, compares_with_cpu: bool = True
+        self,
+        arena: Arena,
+        cell: int,
+        files: Mapping[str, FetchedModel],
+        cpu: CpuComparison | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Read the samples file, and compute on a CPU what it lacks for a GPU.
 
@@ -49,11 +71,13 @@ class CellCheck:
             arena: The arena with the configuration of the version to check.
             cell: A cell with a model of its own, or the leader of a fused group.
             files: The fetched files of that version.
-            compares_with_cpu: False for a model that has been compared already.
+            cpu: Computes what the samples file lacks. None for a model that has been compared already.
+            clock: Measures the time budget.
         """
         config = arena.config
         self._config = config
         self._files = files
+        self._clock = clock
         self._batch_size = config.cells[cell].batch_size
         self._device = next(device for device in config.devices if device.name == config.cells[cell].device)
         observed = arena.observed[arena.geometry.hosts[cell]].get()
@@ -71,13 +95,13 @@ class CellCheck:
             if config.verification is not None:
                 expectation = self._find_stored_outputs(member, stored)
                 self.states[each] = VerificationState.VERIFIED if expectation else VerificationState.UNVERIFIED
-            if expectation is None and compares_with_cpu and self._is_on_gpu(member):
-                expectation = self._compute_on_cpu(member, files[member.name])
+            if expectation is None and cpu is not None and self._is_on_gpu(member):
+                expectation = self._compute_on_cpu(member, cpu, arena.tuning_caches[each])
             if expectation is not None:
                 self._checks.append(_MemberCheck(position, member, expectation))
 
     def run(self, predict: Predict) -> str | None:
-        """Run all batches, and return `mismatch`."""
+        """Run the batches, and return `mismatch`."""
         for _ in self.run_in_steps(predict):
             pass
         return self.mismatch
@@ -89,21 +113,31 @@ class CellCheck:
             EnsembleError: The device is out of memory or unavailable.
         """
         self.mismatch = None
-        results: dict[int, list[Row]] = {}  # by list of batches: a fused group runs the stored rows only once
+        runs: dict[int, _Run] = {}  # by list of batches: a fused group runs the stored rows only once
         for check in self._checks:
             batches = check.expectation.batches
-            if id(batches) not in results:
-                results[id(batches)] = []
-                for batch in batches:
-                    try:
-                        results[id(batches)] += split_rows(predict(batch))
-                    except Exception as error:  # a model may raise anything
-                        self.mismatch = self._describe_failure(check, error)
-                        return
-                    yield
-            self.mismatch = self._compare(check, results[id(batches)])
+            run = runs.setdefault(id(batches), _Run(deque(batches)))
+            while run.pending and not self._can_stop_early(check, run):
+                started = self._clock()
+                try:
+                    run.rows += split_rows(predict(run.pending.popleft()))
+                except Exception as error:  # a model may raise anything
+                    self.mismatch = self._describe_failure(check, error)
+                    return
+                run.seconds += self._clock() - started
+                yield
+            self.mismatch = self._compare(check, run.rows)
             if self.mismatch is not None:
                 return
+            logger.info(
+                "member '%s' on %s matches %s in %d of %d rows",
+                *(check.member.name, self._device.name, _name_source(check)),
+                *(len(run.rows), len(check.expectation.outputs)),
+            )
+
+    def _can_stop_early(self, check: _MemberCheck, run: _Run) -> bool:
+        """After a mismatch, the remaining rows show whether it is one of the outliers that the tolerance allows."""
+        return run.seconds >= _RUN_SECONDS and self._compare(check, run.rows) is None
 
     def _compare(self, check: _MemberCheck, rows: Sequence[Row]) -> str | None:
         specs = self._config.outputs
@@ -111,10 +145,7 @@ class CellCheck:
         actual = [row[first : first + len(specs)] for row in rows]
         path = self._files[check.member.name].path
         mismatch = check.expectation.find_mismatch(check.member, path, specs, actual, self._device.kind)
-        if mismatch is not None:
-            return self._describe(check, mismatch)
-        logger.info("member '%s' on %s matches %s", check.member.name, self._device.name, _name_source(check))
-        return None
+        return None if mismatch is None else self._describe(check, mismatch)
 
     def _describe_failure(self, check: _MemberCheck, error: Exception) -> str:
         message = self._describe(check, f"it fails with {summarize_error(error)}")
@@ -151,17 +182,21 @@ class CellCheck:
             logger.warning("member '%s' is unverified on %s: %s", member.name, self._device.name, reason)
             return None
 
-    def _compute_on_cpu(self, member: Member, file: FetchedModel) -> Expectation | None:
+    def _compute_on_cpu(self, member: Member, cpu: CpuComparison, cache: TuningCache) -> Expectation | None:
         from ensemble_runtime.members.loader import load_cpu_reference  # simulated devices need no model library
 
         if member.dropout:
             return None
         config = self._config
+        file = self._files[member.name]
         files = verified_path(file), verified_prepare_path(file)
         outputs = config.combination.to_member_outputs(config.outputs)
+
+        def load_reference() -> Model:
+            return load_cpu_reference(member, files, config.inputs, outputs, config.predictions, cache)
+
         try:
-            reference = load_cpu_reference(member, files, config.inputs, outputs, config.predictions)
-            return compute_expectation(member, reference, config, self._batch_size)
+            return cpu.get_expectation(member, file, self._batch_size, load_reference)
         except Exception as error:  # some models run only on a GPU
             reason = error if isinstance(error, UnverifiableError | EnsembleError) else summarize_error(error)
             logger.warning(

@@ -145,7 +145,7 @@ class VersionLoader:
             if origin == pending.number:
                 continue
             key, _ = self._loaded[cell, origin]
-            check = CellCheck(self._arena.at(pending), cell, pending.models, compares_with_cpu=False)
+            check = CellCheck(self._arena.at(pending), cell, pending.models)
             for _ in check.run_in_steps(partial(self._instance.predict, key, pending.config.inputs)):
                 yield True
             if check.mismatch is not None:

@@ -11,7 +11,7 @@ from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig, Tensor
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.members.comparison import describe_mismatch, split_rows
-from ensemble_runtime.members.expectations import Expectation, StoredRows, UnverifiableError, compute_expectation
+from ensemble_runtime.members.expectations import Expectation, StoredRows, UnverifiableError
 
 SHA = "a" * 64
 SCORES = TensorSpec(name="y", datatype="FP32", shape=(2,))
@@ -148,13 +148,21 @@ def test_digests_cover_the_tokenizer_and_its_settings():
     assert len({hash_config(make_config(prepare=prepare)) for prepare in variants}) == 3
 
 
-def test_random_model_is_not_compared_with_a_cpu():
-    random = np.random.default_rng(0)
+def test_subset_of_a_large_output_detects_a_wrong_model(tmp_path):
+    spec = TensorSpec(name="y", datatype="FP32", shape=(4, 32, 32, 32), kind="Regression")
+    config = make_config().model_copy(update={"outputs": (spec,)})
+    member = config.members[0]
+    logits = np.random.default_rng(0).normal(size=(1, *spec.shape)).astype("f4")
+    batch = SampleBatch({"x": np.ones((1, 3))}, {"m": {"y": logits}}).compact(["y"])
+    expectation = StoredRows(Samples({"m": hash_config(config)}, [batch]), config, 1).get_expectation(member, SHA)
+    onnx.save(onnx.ModelProto(), tmp_path / "m.onnx")
 
-    class Random:
-        def predict(self, inputs):
-            return [random.random((len(inputs[0]), 2), "f4")]
+    def find_mismatch(actual):
+        return expectation.find_mismatch(member, tmp_path / "m.onnx", [spec], split_rows([actual]), DeviceKind.CPU)
 
-    config = make_config()
-    with pytest.raises(UnverifiableError, match="random"):
-        compute_expectation(config.members[0], Random(), config, 4)
+    wrong_border = logits.copy()
+    wrong_border[0, 3, :, :, -1] += 0.1
+    assert find_mismatch(logits * 1.0001) is None
+    for wrong in (logits * 1.01, logits[:, ::-1], logits[..., ::-1], logits.swapaxes(2, 3), wrong_border):
+        assert "differs in 1 of 1 rows" in find_mismatch(wrong)
+    assert "has rows of shape [8, 16, 32, 32]" in find_mismatch(logits.reshape(1, 8, 16, 32, 32))
