@@ -38,6 +38,8 @@ _MIN_SAMPLES, _MAX_SAMPLES = 2, 15
 _SAMPLE_SECONDS = 0.002
 _TIME_BUDGET_SECONDS = 1.0
 """Timing stops after this long, once every call has the minimum number of samples."""
+_LONG_CALL_SECONDS = 5.0
+"""If all calls take this long, one sample suffices: a warm-up or a disturbance changes it little."""
 
 
 class Policy(Enum):
@@ -301,6 +303,8 @@ def time_calls(calls: Sequence[Callable[[], object]], clock: Callable[[], float]
                 call()
                 count += 1
             best[i] = min(best[i], spent / count)
+        if min(best) >= _LONG_CALL_SECONDS:
+            break
     return best
 
 
@@ -428,6 +432,8 @@ UNVERIFIED = "nothing was verified, because the outputs are the same for all syn
 _SCALES = (1, 10, 1000)
 """Ranges of synthetic floats. Larger ones round worse, so they are tried only if the smaller ones do not suffice."""
 _ROWS, _ENOUGH_ROWS = 4, 3
+_MAX_TRIED_BYTES = 2**26
+"""Once the outputs of two or more rows have this size, no further rows are run."""
 _TOKENS_PER_SCALE = 8
 """The lowest token IDs are often unused, and have nearly the same embedding."""
 _MARGIN = 2
@@ -478,21 +484,31 @@ def find_distinct_rows(
         else:
             rows = make_rows(count, length, random)
         try:
-            parts = [
-                [output.copy() for output in model.predict([x[start : start + max_batch_size] for x in rows])]
-                for start in range(0, count, max_batch_size)
-            ]
+            tried = _run_first_rows(model, rows, max_batch_size)
         except Exception as error:  # the model may reject large values
             if not attempt or is_out_of_memory(error):
                 raise
             break
-        tried = [np.concatenate(outputs) for outputs in zip(*parts, strict=True)]
         kept = _select_distinct(tried, tolerance)
         if len(kept) > (1 if best is None else len(best.inputs[0])):
             best = DistinctRows([x[kept] for x in rows], list(map(subsample_rows, tried)))
-        if len(kept) >= (2 if is_slow else _ENOUGH_ROWS):
+        is_cut_short = len(tried[0]) < count
+        if len(kept) >= (2 if is_slow or is_cut_short else _ENOUGH_ROWS):
             break
     return best
+
+
+def _run_first_rows(model: Model, rows: Sequence[Array], max_batch_size: int) -> list[Array]:
+    """Return the outputs of the rows, or of the first ones if they are large."""
+    parts = []
+    size = 0
+    for start in range(0, len(rows[0]), max_batch_size):
+        if start >= 2 and size >= _MAX_TRIED_BYTES:
+            break
+        outputs = model.predict([values[start : start + max_batch_size] for values in rows])
+        parts.append([output.copy() for output in outputs])
+        size += sum(output.nbytes for output in outputs)
+    return [np.concatenate(outputs) for outputs in zip(*parts, strict=True)]
 
 
 def _make_scaled_rows(

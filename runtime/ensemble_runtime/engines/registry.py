@@ -35,6 +35,8 @@ _VERIFIED_SHAPES = ((1, 8), (3, 5), (3, 5), (2, 8))
 """Batch sizes and variable lengths. One repeats, because JIT compilers specialize on the second call of a shape."""
 _SLOW_MODEL_SHAPES = ((1, 8), (2, 8))
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
+_LARGE_ROW_BYTES = 2**24
+"""Rows with this many bytes of inputs and outputs, such as 3-D patches, fill a device alone, and are timed alone."""
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
 
@@ -129,14 +131,17 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
 
 def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
-    is_slow = on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES
+    row_bytes = sum(spec.row_bytes for spec in (*target.inputs, *target.outputs) if spec.fixed)
+    has_large_rows = is_fixed and row_bytes >= _LARGE_ROW_BYTES
+    is_slow = has_large_rows or (on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES)
+    usual_sizes = _CPU_SIZES if on_cpu else _GPU_SIZES
     shapes = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
     lengths = {length: find_working_length(target.model, target.inputs, length) for length in dict(shapes).values()}
     benchmark = _MemberBenchmark(
         target.model,
         target.inputs,
         [(size, lengths[length]) for size, length in shapes],
-        _CPU_SIZES if on_cpu else _GPU_SIZES,
+        (1,) if has_large_rows else usual_sizes,
         tolerances.FP32.relative if target.member.precision.full else tolerances.HALF.relative,
         max_seconds=_LONG_BATCH_SECONDS,
         is_slow=is_slow,
