@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
 
 from ensemble_runtime.combine.disagreement import predicted_classes
+from ensemble_runtime.compare.subsets import MAX_VALUES, spread_positions
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.leases import Array, RowLease
@@ -174,6 +176,7 @@ class AgreementTracker:
     """Compares one output of members with the ensemble's output before a request's rows are freed.
 
     One tracker covers the shadow members, for every request. Another covers the other members, for sampled requests.
+    Both run on the event loop, so they estimate the agreement of a large output from a subset of its positions.
     """
 
     def __init__(self, arena: Arena, gateway: int = 0, *, shadows: bool) -> None:
@@ -186,6 +189,7 @@ class AgreementTracker:
         self._classes = predicted_classes(
             spec, (config.combination.of(spec) if spec.kind else config.combination).predictions
         )
+        self._class_axis = spec.axis_index + 1 if self._classes and spec.shape else None
         # A shard combines nothing; the head pod does the comparison. Boxes cannot be compared by position.
         members = [] if config.shard or output is None else enumerate(config.members)
         self._members = {m: member.name for m, member in members if member.shadow is shadows}
@@ -204,12 +208,19 @@ class AgreementTracker:
             own = lease.member_output(name, self._output)[: self._max_rows]
             if combined.shape != own.shape:
                 continue
-            self._own_counts[member] += (
-                len(combined),
-                _count_same(self._classes(combined), self._classes(own))
-                if self._classes
-                else _sum_distances(combined, own),
-            )
+            self._own_counts[member] += (len(combined), self._compare_rows(combined, own))
+
+    def _compare_rows(self, combined: Array, own: Array) -> float:
+        """Return the sum over rows of the share of equal classes or texts, or else of the mean absolute difference."""
+        rows = len(combined)
+        if combined.size > MAX_VALUES:
+            combined = _select_positions(combined, self._class_axis)
+            own = _select_positions(own, self._class_axis)
+        if self._classes:
+            results = self._classes(combined) == self._classes(own)
+        else:
+            results = np.abs(combined.astype(np.float64) - own.astype(np.float64))
+        return float(rows * results.sum() / results.size)
 
     def read(self) -> tuple[Agreement, ...]:
         """Return the counts of all gateways."""
@@ -221,15 +232,19 @@ class AgreementTracker:
         return tuple(found)
 
 
-def _count_same(combined: Array, own: Array) -> float:
-    """Count the rows with the same class or text; a row with several positions counts fractionally."""
-    return float((combined == own).reshape(len(combined), -1).mean(axis=1).sum())
-
-
-def _sum_distances(combined: Array, own: Array) -> float:
-    """Return the sum over rows of the mean absolute difference."""
-    distance = np.abs(combined.astype(np.float64) - own.astype(np.float64))
-    return float(distance.reshape(len(combined), -1).mean(axis=1).sum())
+def _select_positions(values: Array, class_axis: int | None) -> Array:
+    """Return about `MAX_VALUES` values of a batch. Each position becomes a row, with all its classes on their axis."""
+    if class_axis is None:
+        return values.reshape(-1)[spread_positions(values.size, MAX_VALUES)]
+    classes = values.shape[class_axis]
+    inner_size = math.prod(values.shape[class_axis + 1 :])
+    positions = spread_positions(values.size // classes, max(1, MAX_VALUES // classes))
+    outer, inner = np.divmod(positions, inner_size)
+    selected = values.reshape(-1, classes, inner_size)[outer, :, inner]
+    shape = [1] * values.ndim
+    shape[0] = len(positions)
+    shape[class_axis] = classes
+    return selected.reshape(shape)
 
 
 def begin_trace(arena: Arena, lease: RowLease, options: RequestOptions) -> int:

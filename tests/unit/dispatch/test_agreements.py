@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 
 from ensemble_runtime.dispatch.leases import RowLease, TensorViews
@@ -38,11 +40,11 @@ class Scene:
 def play() -> Iterator[Callable[..., Scene]]:
     arenas = []
 
-    def begin(predictions: str, shape: list[int], **changes: Any) -> Scene:
+    def begin(predictions: str, shape: list[int], output: dict[str, Any] | None = None, **changes: Any) -> Scene:
         arena = arena_of(
             make_config(
                 **{"members": MEMBERS, "cells": [("s0", "a", 4), ("s1", "shade", 4)]} | changes,
-                outputs=[{"name": "y", "datatype": "FP32", "shape": shape}],
+                outputs=[{"name": "y", "datatype": "FP32", "shape": shape, **(output or {})}],
                 combination={"rule": "Mean", "predictions": predictions},
             )
         )
@@ -96,3 +98,35 @@ def test_combined_members_are_compared_on_limited_rows(play: Callable[..., Scene
     scene.arena.status[A, rows] = ARRIVED
     members.compare(RowLease(TensorViews(scene.arena), 0, 0, 100, ()))
     assert members.read() == (Agreement("a", 64, agreeing=48.0, distance_sum=None),)
+
+
+@pytest.mark.parametrize(
+    ("predictions", "output", "class_axis"),
+    [("Probabilities", {"kind": "Segmentation"}, 0), ("Probabilities", {}, 2), ("Values", {}, 0)],
+    ids=["classes first", "classes last", "values"],
+)
+def test_large_output_is_estimated_from_few_values(
+    play: Callable[..., Scene], predictions: str, output: dict[str, Any], class_axis: int
+) -> None:
+    combined = np.zeros((4, 1024, 512), "f4")
+    combined[1] = 1
+    shade = combined.copy()
+    shade[:, :, ::4] = np.roll(combined, 1, axis=0)[:, :, ::4]  # a constant stride would find all of these, or none
+    combined = np.moveaxis(combined, 0, class_axis)
+    shade = np.moveaxis(shade, 0, class_axis)
+    scene = play(predictions, list(combined.shape), output, serving={"queueRows": 4})
+
+    tracemalloc.start()
+    try:
+        scene.answer(combined[None], shade[None])
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    (agreement,) = scene.shadows.read()
+    assert peak_bytes < combined.nbytes / 3
+    assert agreement.rows == 1
+    if predictions == "Values":
+        assert agreement.distance_sum == pytest.approx(0.125, abs=0.01)
+    else:
+        assert agreement.agreeing == pytest.approx(0.75, abs=0.01)
