@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import select
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -46,6 +47,7 @@ class SteppedLoop:
         self._soon: list[Callable[[], object]] = []
         self._timers: list[_Timer] = []
         self._readers: dict[int, Callable[[], object]] = {}
+        self.threads: list[tuple[Callable[[], object], Future[object]]] = []
 
     def time(self) -> float:
         return self.now
@@ -58,6 +60,17 @@ class SteppedLoop:
         self._timers.append(timer)
         return timer
 
+    def run_in_executor(self, executor: None, function: Callable[[], object]) -> Future[object]:
+        future: Future[object] = Future()
+        self.threads.append((function, future))
+        return future
+
+    def finish_thread(self) -> None:
+        """Run the oldest function of `run_in_executor`, and its callbacks."""
+        if self.threads:
+            function, future = self.threads.pop(0)
+            future.set_result(function())
+
     def add_reader(self, fd: int, callback: Callable[[], object]) -> None:
         self._readers[fd] = callback
 
@@ -66,6 +79,7 @@ class SteppedLoop:
         self._soon.clear()
         self._timers.clear()
         self._readers.clear()
+        self.threads.clear()
 
     def run_soon(self) -> bool:
         """Run the callbacks scheduled with `call_soon`."""

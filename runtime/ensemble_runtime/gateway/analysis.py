@@ -31,7 +31,7 @@ from ensemble_runtime.shm.versions import Versions
 logger = logging.getLogger(__name__)
 
 _MAX_ROWS, _MAX_BYTES = 32, 1 << 22
-"""Limits of one mirrored request. The bytes include all members' outputs, which the event loop copies."""
+"""Limits of one mirrored request, which has at least one row. The bytes include all members' outputs."""
 _PAUSE_FACTOR, _MIN_PAUSE_SECONDS = 4, 0.005
 """The pause after a comparison, as a multiple of its time on each device and in the gateway."""
 _SHORT_SECONDS = 0.01
@@ -159,13 +159,22 @@ class TrafficMirror:
                 return outcome.missing
             members = {member.name: i for i, member in enumerate(config.members) if not member.shadow}
             outputs = range(len(config.outputs))
-            return MirrorResult(
-                [lease.output(i).copy() for i in outputs],
-                {name: [lease.member_output(name, i).copy() for i in outputs] for name in members},
+            in_arena = MirrorResult(
+                [lease.output(i) for i in outputs],
+                {name: [lease.member_output(name, i) for i in outputs] for name in members},
                 {name: nanoseconds[i] / 1e9 for name, i in members.items()},
             )
+            return await asyncio.to_thread(_copy_result, in_arena)
         finally:
             self._table.slots[self._gateway] = 0
             lease.answered = False  # leaves it out of the members' agreement metrics
             pipeline.cancel(lease)
             self._service.queue.admit()
+
+
+def _copy_result(result: MirrorResult) -> MirrorResult:
+    """Copy the outputs out of the arena. Those of a single row can have hundreds of MiB."""
+    members = {}
+    for name, outputs in result.members.items():
+        members[name] = [values.copy() for values in outputs]
+    return MirrorResult([values.copy() for values in result.combined], members, result.seconds)

@@ -21,6 +21,7 @@ from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineComb
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.dispatch.batching import Batcher
+from ensemble_runtime.dispatch.cascade import arithmetic
 from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.shm.arena import Arena
@@ -159,10 +160,40 @@ class Scene:
                     self.work(cell)
             self.combine()
             self.loop.read()
+            self.loop.finish_thread()
 
 
 @pytest.mark.parametrize("seed", range(settings().max_examples // 4))
 def test_every_request_completes_and_owns_its_rows_until_then(seed: int) -> None:
+    play_random_steps(seed)
+
+
+@pytest.mark.parametrize("seed", range(settings().max_examples // 8))
+def test_large_request_owns_its_rows_while_a_thread_decides_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(arithmetic, "_MAX_INLINE_BYTES", 0)
+    play_random_steps(seed, thread_weight=1)
+
+
+def test_cancellation_waits_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(arithmetic, "_MAX_INLINE_BYTES", 0)
+    with open_quorum_scene() as scene:
+        lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[Outcome]()
+        lease.input(0)[:] = np.full((2, len(MEMBERS), 3), 1 / 3, "f4").tobytes()
+        scene.cascade.submit(lease, RequestOptions(), outcomes.append)
+        scene.loop.run_soon()
+        for cell in scene.cells:
+            scene.work(cell)
+        scene.combine()
+        scene.loop.read()
+
+        scene.cascade.cancel(lease)
+        assert (len(scene.loop.threads), scene.batcher.in_flight) == (1, 1)
+
+        scene.loop.finish_thread()
+        assert (outcomes, scene.batcher.in_flight) == ([], 0)
+
+
+def play_random_steps(seed: int, thread_weight: int = 0) -> None:
     draw = Random(seed)
     with arena_of(drawn(draw)) as (arena, doorbells):
         scene = Scene(arena, doorbells, draw)
@@ -174,6 +205,7 @@ def test_every_request_completes_and_owns_its_rows_until_then(seed: int) -> None
             scene.loop.read: 4,
             scene.finish: 6,
             scene.replace_combiner: 1,
+            scene.loop.finish_thread: thread_weight,
             scene.let_time_pass: draw.choice([0, 0.3]),
         }
         for step in draw.choices([*steps], [*steps.values()], k=STEPS):

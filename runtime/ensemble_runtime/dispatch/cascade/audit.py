@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array
+from ensemble_runtime.dispatch.cascade.arithmetic import ArithmeticRunner
 from ensemble_runtime.dispatch.cascade.stages import CascadeStages
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline
 
@@ -78,40 +80,62 @@ AuditCallback: TypeAlias = Callable[[int, int, int, bool], None]
 class CascadeAudit:
     """Runs one request through the stages that it skipped."""
 
+    _served_classes: Array
+
     def __init__(
-        self, pipeline: Pipeline[Any], stages: CascadeStages, lease: Any, exits: ExitRecord, on_audit: AuditCallback
+        self,
+        pipeline: Pipeline[Any],
+        stages: CascadeStages,
+        arithmetic: ArithmeticRunner,
+        lease: Any,
+        exits: ExitRecord,
+        on_audit: AuditCallback,
     ) -> None:
         self._pipeline = pipeline
         self._stages = stages
+        self._arithmetic = arithmetic
         self._lease = lease
         self._exits = exits
         self._on_audit = on_audit
-        self._served_classes = stages.classes(exits.totals)
         self._stage = 0
         self._rows: NDArray[np.intp] = np.empty(0, np.intp)
 
-    def submit(self) -> None:
-        """Submit the next stage for the rows that skipped it; release the lease after the last stage."""
+    def start(self) -> None:
+        """Run the audit, which releases the lease at its end."""
+        self._arithmetic.run(self._lease, self._record_served_classes, lambda _: self._submit())
+
+    def _record_served_classes(self) -> None:
+        self._served_classes = self._stages.classes(self._exits.totals)
+
+    def _submit(self) -> None:
+        """Submit the next stage for the rows that skipped it."""
         while not len(self._rows):
             self._stage += 1
             if self._stage == len(self._stages):
-                self._compare()
+                self._arithmetic.run(self._lease, self._compare, self._report)
                 return
             self._rows = np.flatnonzero(self._exits.last < self._stage)
         self._stages.prepare(self._lease, len(self._rows))
-        self._pipeline.submit(self._lease, self._stages.options(self._stage, self._rows), self._add)
+        self._pipeline.submit(self._lease, self._stages.options(self._stage, self._rows), self._handle_outcome)
 
-    def _add(self, outcome: Outcome) -> None:
+    def _handle_outcome(self, outcome: Outcome) -> None:
         if not outcome.answered or outcome.missing:
             self._pipeline.release(self._lease)
             return
+        self._arithmetic.run(self._lease, partial(self._add_stage, outcome), lambda _: self._submit())
+
+    def _add_stage(self, outcome: Outcome) -> None:
         summed = outcome is COMPLETE and self._stages.summed_already
         self._exits.totals[self._rows] += self._stages.stage_sum(self._lease, self._stage, self._rows, summed=summed)
         self._rows = self._rows[:0]
-        self.submit()
 
-    def _compare(self) -> None:
+    def _compare(self) -> tuple[NDArray[np.bool_], int]:
+        """Return whether each row has the full ensemble's classes, and a hash of the inputs."""
         inputs = hash(tuple(bytes(self._lease.input(i)) for i in range(len(self._pipeline.config.inputs))))
-        self._pipeline.release(self._lease)
         same = (self._stages.classes(self._exits.totals) == self._served_classes).all(axis=1)
+        return same, inputs
+
+    def _report(self, comparison: tuple[NDArray[np.bool_], int]) -> None:
+        same, inputs = comparison
+        self._pipeline.release(self._lease)
         self._on_audit(len(same), int(same.sum()), inputs, self._exits.relaxed)

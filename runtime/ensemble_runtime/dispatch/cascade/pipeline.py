@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from random import Random
 from typing import Any
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.early_exit import ExitThreshold
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
+from ensemble_runtime.dispatch.cascade.arithmetic import ArithmeticRunner
 from ensemble_runtime.dispatch.cascade.audit import CascadeAudit, DriftDetector, ExitRecord
 from ensemble_runtime.dispatch.cascade.fallback import FallbackQuery, PartialSum, QuorumFallback
 from ensemble_runtime.dispatch.cascade.stages import CascadeStages, bytes_by_row
@@ -72,6 +74,7 @@ class CascadePipeline:
         self.inputs = range(len(self.config.inputs))
         self.outcomes = self.stages.outcomes()
         self.remaining = QuorumFallback(pipeline, self.stages, loop)
+        self.arithmetic = ArithmeticRunner(pipeline, loop)
         self.bypass_until = 0.0
         self._counts = counts or SharedCounters.alone(len(self.stages) + 4)
         self.counts = self._counts.own
@@ -150,7 +153,7 @@ class CascadePipeline:
     def cancel(self, lease: Any) -> None:
         """See `port.Pipeline.cancel`."""
         self.remaining.cancel(lease)
-        self.pipeline.cancel(lease)
+        self.arithmetic.cancel(lease)
 
     def release(self, lease: Any) -> None:
         """See `port.Pipeline.release`. An audited request keeps its rows until all members have processed them."""
@@ -158,7 +161,7 @@ class CascadePipeline:
         if exits is None or self._overloaded or self.in_flight > self._max_audit_load:
             self.pipeline.release(lease)
         else:
-            CascadeAudit(self.pipeline, self.stages, lease, exits, self._on_audit).submit()
+            CascadeAudit(self.pipeline, self.stages, self.arithmetic, lease, exits, self._on_audit).start()
 
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
@@ -251,6 +254,10 @@ class _CascadeRequest:
             if outcome.missing:
                 self._handle_missing(outcome.missing)
                 return
+        self.cascade.arithmetic.run(self.lease, partial(self._decide_rows, outcome), self._advance)
+
+    def _decide_rows(self, outcome: Outcome) -> bool:
+        """Add the stage's outputs, and return whether all rows have exited. This may run in a thread."""
         stage, rows, stages = self.stage, self.rows, self.cascade.stages
         # After a combiner restart or on a slow path, the output holds a mean instead of a sum.
         total = stages.stage_sum(
@@ -269,12 +276,19 @@ class _CascadeRequest:
                 assert self.outputs is not None
                 self.outputs[rows] = answers
         if not len(left):
-            self._finish()
-            return
+            assert self.outputs is not None
+            stages.write_outputs(self.lease, self.outputs)
+            return True
         self.total = total.take(left, axis=0)
         if len(left) < len(total):
             self.rows = left if rows is None else rows.take(left)
             self.positions = self._compact(left)
+        return False
+
+    def _advance(self, is_decided: bool) -> None:
+        if is_decided:
+            self._finish()
+            return
         self.stage += 1
         self.submit()
 
@@ -351,8 +365,6 @@ class _CascadeRequest:
 
     def _finish(self) -> None:
         cascade, lease = self.cascade, self.lease
-        assert self.outputs is not None
-        cascade.stages.write_outputs(lease, self.outputs)
         if self.exits is not None:
             self.exits.relaxed = self.relaxed
             cascade.schedule_audit(lease, self.exits)
