@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import signal
 import struct
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -13,9 +15,11 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
+from PIL import Image
 
 from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, RequestTooLargeError, Verdict
+from ensemble_runtime.dispatch.stage import scheduler
 from support.sample_transforms import Action, compute_expected, declare, make_item
 from support.suspension import HOUR_MS, suspended, wait_until_asleep
 
@@ -213,6 +217,7 @@ async def cancel_and_expire(client: Any) -> None:
     request = asyncio.create_task(stage.request(make_item(1, seconds=1000)))
     await client.until(lambda: stage.count("items") > items)
     (job,) = client.stage.scheduler.jobs.values()
+    job.arrival -= client.config.serving.timeout_ms / 1000
     client.stage.scheduler._expire(job)  # as its timer does
     outcome, _ = await request
     assert (outcome.verdict, outcome.missing) == (Verdict.TIMED_OUT, {})
@@ -223,6 +228,24 @@ async def cancel_and_expire(client: Any) -> None:
 
 def test_cancellation_and_timeouts_stop_the_work(run: Any, simulated: Any) -> None:
     run(simulated(seconds=0.005, transforms=RAMP, serving={"memberTimeoutMs": 1500}), "cancel_and_expire")
+
+
+async def give_up_during_long_steps(client: Any) -> None:
+    stage = Stage(client)
+    lease, _ = stage.submit(make_item(1, seconds=3))
+    await client.until(lambda: stage.count("items") == 1)
+    stage.pipeline.cancel(lease)
+    outcome, _ = await stage.request(make_item(1, seconds=3), timeout=0.1)
+    assert outcome.verdict is Verdict.TIMED_OUT
+
+    await stage.check(make_item(2, seconds=3))  # it outlasts both steps
+    await stage.settle()
+    assert stage.count("restarts") == 0
+
+
+def test_client_that_gives_up_early_gets_no_worker_killed(run: Any, simulated: Any) -> None:
+    serving = {"transformWorkers": 1, "timeoutMs": HOUR_MS, "memberTimeoutMs": 1500}
+    run(simulated(transforms=RAMP, serving=serving), "give_up_during_long_steps")
 
 
 async def stream_many_rows(client: Any) -> None:
@@ -391,6 +414,51 @@ async def transfer_files(client: Any) -> None:
 def test_files_of_any_size_within_the_budget(run: Any, simulated: Any) -> None:
     transform = declare("Reverse", inputs=[{"name": "data", **FILE}], outputs=[{"name": "reversed", **FILE}])
     run(simulated(transforms=[transform], serving={"maxBodyMib": 1, "queueRequests": 2}), "transfer_files")
+
+
+async def copy_large_results(client: Any) -> None:
+    stage = Stage(client)
+    Image.new("RGB", (8, 8)).save(photo := io.BytesIO(), "PNG")
+    body = struct.pack("<I", len(photo.getvalue())) + photo.getvalue()
+    copy_result = scheduler.copy_result
+    copies = []
+    may_copy = threading.Event()
+
+    def copy_when_allowed(*arguments: Any, **options: Any) -> Any:
+        assert threading.current_thread() is not threading.main_thread()
+        copies.append(arguments)
+        may_copy.wait()
+        return copy_result(*arguments, **options)
+
+    def submit_photo() -> tuple[Any, asyncio.Future[Outcome]]:
+        lease = stage.pipeline.lease(1, [None], [len(body)])
+        lease.input(0)[:] = body
+        return lease, stage.submit_lease(lease)
+
+    scheduler.copy_result = copy_when_allowed
+    cancelled_lease, cancelled = submit_photo()
+    await client.until(lambda: len(copies) == 1)
+    stage.pipeline.cancel(cancelled_lease)
+    lease, future = submit_photo()
+    await client.until(lambda: len(copies) == 2)
+    may_copy.set()
+
+    assert (await future).verdict is Verdict.COMPLETE
+    (values,) = lease.output(0)
+    np.testing.assert_allclose(values, stage.offset + np.arange(len(values)) / len(values), atol=1e-5)
+    assert not cancelled.done()
+    stage.pipeline.release(lease)
+    await client.settled()
+
+
+def test_large_result_is_copied_beside_the_event_loop(run: Any, simulated: Any) -> None:
+    config = simulated(
+        inputs=[{"name": "x", "datatype": "UINT8", "shape": [8, 8, 3]}],
+        outputs=[{"name": "y", "datatype": "FP32", "shape": [2**21]}],
+        transforms=[{"type": "Photo"}],
+        serving={"queueRows": 2, "transformWorkers": 1},
+    )
+    run(config, "copy_large_results")
 
 
 def test_a_transform_that_cannot_load_stops_the_start(start: Any, simulated: Any) -> None:

@@ -12,6 +12,9 @@ from ensemble_runtime.dispatch.stage.window import OVERTAKING_PRIORITY
 from ensemble_runtime.shm.transform_channel import Merge
 from ensemble_runtime.transforms.base import Array
 
+_MAX_INLINE_BYTES = 2**22
+"""Copying this much takes a few milliseconds."""
+
 
 def derive_row_options(chunk: Chunk, now: float, *, overtakes: bool) -> RequestOptions:
     """Return the options of a chunk. Its timeout and its quorum deadline are those of its request."""
@@ -39,6 +42,15 @@ def describe_outputs(chunk: Chunk) -> Merge:
         else:
             shapes.append(() if spec.is_derived else lease.member_output(chunk.member, index).shape[1:])
     return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member)
+
+
+def has_large_result(chunk: Chunk) -> bool:
+    """Return whether `copy_result` would block the event loop."""
+    job = chunk.task.job
+    config = job.pipeline.config
+    size = sum(chunk.lease.output(index).nbytes for index in range(len(config.outputs)))
+    copies = 1 + len(config.members) if job.options.individually else 1
+    return copies * size > _MAX_INLINE_BYTES
 
 
 def copy_result(chunk: Chunk, outcome: Outcome, *, is_batched: bool) -> TaskResult:

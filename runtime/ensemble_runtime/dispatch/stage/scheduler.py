@@ -20,6 +20,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     copy_result,
     derive_row_options,
     describe_outputs,
+    has_large_result,
     record_unknown_categories,
 )
 from ensemble_runtime.dispatch.stage.collector import RequestCollector
@@ -182,12 +183,22 @@ class StageScheduler:
                 self._release_chunk(chunk)
         if worker is not None:
             worker.send(Drop(task.number))
-            self._loop.call_later(task.job.pipeline.config.serving.patience, self._check_dropped, worker, task.number)
+            self._watch_dropped_task(task, worker)
 
-    def _check_dropped(self, worker: WorkerConnection, number: int) -> None:
-        """Have a worker killed if it is still in a step of an abandoned task, which may never return."""
-        if number in worker.tasks:
-            self._table.hung_pids[worker.worker] = worker.pid
+    def _watch_dropped_task(self, task: Task, worker: WorkerConnection) -> None:
+        """Have the worker killed if the task's current step never returns.
+
+        A step within the server's timeout is healthy, however early its client has given up. The worker also holds
+        the items of other clients.
+        """
+        job = task.job
+        serving = job.pipeline.config.serving
+        deadline = job.arrival + serving.timeout_ms / 1000
+        remaining = max(0.0, deadline - self._loop.time())
+        task.drop_timer = self._loop.call_later(remaining + serving.patience, self._report_hung_worker, worker)
+
+    def _report_hung_worker(self, worker: WorkerConnection) -> None:
+        self._table.hung_pids[worker.worker] = worker.pid
 
     def _set_progress(self, task: Task, progress: float) -> None:
         lease = task.job.lease
@@ -277,9 +288,7 @@ class StageScheduler:
         if self._has_categories[0]:
             record_unknown_categories(chunk, is_batched=self._is_batched)
         if self._keeps_outputs:
-            result = copy_result(chunk, outcome, is_batched=self._is_batched)
-            self._release_chunk(chunk)
-            self._finish_task(task, result)
+            self._copy_outputs(chunk, outcome)
             return
         for earliest in task.chunks:
             if earliest.state is ChunkState.PREDICTED:
@@ -287,6 +296,29 @@ class StageScheduler:
                 self._worker_of[task].send(describe_outputs(earliest))
             elif earliest.state is not ChunkState.MERGING:
                 break
+
+    def _copy_outputs(self, chunk: Chunk, outcome: Outcome) -> None:
+        """Finish a task with the outputs of its only chunk."""
+        copy = partial(copy_result, chunk, outcome, is_batched=self._is_batched)
+        if has_large_result(chunk):
+            copying = self._loop.run_in_executor(None, copy)
+            copying.add_done_callback(partial(self._handle_copy, chunk))
+            return
+        result = copy()
+        self._release_chunk(chunk)
+        self._finish_task(chunk.task, result)
+
+    def _handle_copy(self, chunk: Chunk, copying: asyncio.Future[TaskResult]) -> None:
+        task = chunk.task
+        error = copying.exception()
+        if chunk not in task.chunks:  # it was released meanwhile, so the thread may have read another request's rows
+            return
+        if error is not None:
+            self._fail_task(task, Verdict.TRANSFORM_FAILED, f"its outputs could not be copied: {error!r}")
+            return
+        self._release_chunk(chunk)
+        self._finish_task(task, copying.result())
+        self._request_step()
 
     def _release_chunk(self, chunk: Chunk) -> None:
         chunk.task.chunks.remove(chunk)
@@ -326,6 +358,8 @@ class StageScheduler:
     def _detach_task(self, task: Task) -> None:
         """Record that a task's worker will write no more rows for it."""
         del self._worker_of.pop(task).tasks[task.number]
+        if task.drop_timer is not None:
+            task.drop_timer.cancel()
         self._offers.pop(task, None)
         if task.chunks and task.chunks[-1].state is ChunkState.FILLING:
             self._release_chunk(task.chunks[-1])

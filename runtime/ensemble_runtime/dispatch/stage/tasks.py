@@ -86,6 +86,8 @@ class Task:
     progress: float = 0.0
     chunks: deque[Chunk] = field(default_factory=deque)
     """Oldest first."""
+    drop_timer: asyncio.TimerHandle | None = None
+    """Runs from its abandonment until its worker confirms that."""
 
     @property
     def rows_in_flight(self) -> int:
