@@ -182,6 +182,8 @@ async def serve(
     logger.info("serving '%s' over HTTP on %s", config.name, listeners.main.getsockname())
     try:
         await stop.wait()
+        if isinstance(service, ShardService):
+            await service.wait_for_head(lambda: ports[-1].connection_count > 0)
     finally:
         await asyncio.gather(*(server.stop() for server in other_servers), *(port.stop() for port in ports))
         sweeper.cancel()
@@ -295,7 +297,8 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         loop = asyncio.get_running_loop()
         stop, closing = asyncio.Event(), asyncio.Event()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
-        loop.add_signal_handler(signal.SIGUSR1, closing.set)
+        is_shard = arena.config.shard is not None  # its head has nowhere else to connect
+        loop.add_signal_handler(signal.SIGUSR1, (lambda: None) if is_shard else closing.set)
         stage = None
         if arena.config.transforms:
             from ensemble_runtime.dispatch.stage.pipeline import TransformStage  # imported on demand

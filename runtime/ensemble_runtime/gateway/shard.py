@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -34,6 +36,9 @@ from ensemble_runtime.workers.remote.wire import (
 
 _MAX_JSON_BYTES = 65_536
 """The allowance for a request's JSON header."""
+_LAST_BATCH_SECONDS = 10.0
+"""The end of `serving.drainMs`, in which a shard only finishes its batches. That is all of the default."""
+_HEAD_POLL_SECONDS = 0.2
 
 
 class ShardService(InferenceService):
@@ -57,6 +62,22 @@ class ShardService(InferenceService):
         super().use_pipeline(pipeline)
         self.encoder = ShardEncoder(self.config)
         self.parser = ShardParser(self.config, pipeline.max_rows)
+
+    async def wait_for_head(self, is_connected: Callable[[], bool]) -> None:
+        """At shutdown, wait while the head may send further rows of the requests that it is draining.
+
+        All pods of a replica are deleted together, and a scan needs the shard until its last patch. The wait ends when
+        the head disconnects, or sends nothing for `serving.memberTimeoutMs`.
+        """
+        serving = self.config.serving
+        last_active = time.monotonic()
+        deadline = last_active + serving.drain_ms / 1000 - _LAST_BATCH_SECONDS
+        rows = self.counters.rows
+        while is_connected() and time.monotonic() < min(deadline, last_active + serving.patience):
+            await asyncio.sleep(_HEAD_POLL_SECONDS)
+            if self.pipeline.in_flight or self.counters.rows != rows:
+                last_active = time.monotonic()
+                rows = self.counters.rows
 
 
 @dataclass(slots=True)

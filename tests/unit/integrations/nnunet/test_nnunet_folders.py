@@ -16,6 +16,7 @@ from ensemble_operator.authoring.generate import generate_manifest
 from ensemble_operator.authoring.importers import registry
 from ensemble_operator.integrations.nnunet import importer as nnunet
 from ensemble_operator.manifest_editor import set_transform
+from ensemble_operator.manifests.pod import PRE_STOP_SECONDS, add_serving_settings
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.integrations.nnunet.schema import MODEL_FILE, NnUNetModel, read_model
 
@@ -86,6 +87,17 @@ def test_folds_become_members(exports: list[dict[str, Any]], found: str, used: s
     assert spec.serving.timeout_ms == 24 * 3600 * 1000
     assert spec.serving.drain_ms == 3600 * 1000
     assert spec.rollout.progress_timeout_seconds * 1000 >= spec.serving.drain_ms + spec.serving.startup_timeout_ms
+
+
+def test_deleted_pod_outlasts_its_drain_and_is_not_stuck_meanwhile(exports: list[dict[str, Any]]) -> None:
+    create_result("0")
+    spec = load_manifest(init(), folder=str(Path.cwd())).ensemble.spec
+    pod: dict[str, Any] = {"containers": [{}]}
+
+    add_serving_settings(pod, spec.serving)
+
+    drain_seconds = PRE_STOP_SECONDS + spec.serving.drain_ms / 1000
+    assert drain_seconds < pod["terminationGracePeriodSeconds"] < spec.rollout.progress_timeout_seconds
 
 
 def test_postprocessing_of_the_same_folds_is_applied(exports: list[dict[str, Any]]) -> None:
