@@ -131,8 +131,7 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
 
 def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
-    row_bytes = sum(spec.row_bytes for spec in (*target.inputs, *target.outputs) if spec.fixed)
-    has_large_rows = is_fixed and row_bytes >= _LARGE_ROW_BYTES
+    has_large_rows = is_fixed and _count_fixed_bytes(target) >= _LARGE_ROW_BYTES
     is_slow = has_large_rows or (on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES)
     usual_sizes = _CPU_SIZES if on_cpu else _GPU_SIZES
     shapes = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
@@ -149,6 +148,10 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     )
     benchmark.uses_cpu_time = on_cpu and thread_count(target.device) == 1 and target.file_bytes >= SMALL_MODEL_BYTES
     return benchmark
+
+
+def _count_fixed_bytes(target: ModelTarget) -> int:
+    return sum(spec.row_bytes for spec in (*target.inputs, *target.outputs) if spec.fixed)
 
 
 class _MemberBenchmark(ModelBenchmark):

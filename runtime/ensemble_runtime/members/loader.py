@@ -163,7 +163,7 @@ def load_member(
         if preprocessed is model and preprocessed is not None and shared is not None and can_share:
             preprocessed.use_cache(shared)
         model = _decode_outputs(model, detector, cropper)
-        model = limit_length(member.name, model, inputs) if predictions and probes else model
+        model = _limit_length(member, model, inputs, predictions) if probes else model
         probe_cache = _select_probe_cache(member, path, device, artifacts)
         return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache, probes=probes)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
@@ -171,6 +171,11 @@ def load_member(
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
+
+
+def _limit_length(member: Member, model: Model, inputs: Specs, predictions: Predictions | None) -> Model:
+    """Reject rows that are too long for the model, unless it is loaded only for measuring speed."""
+    return limit_length(member.name, model, inputs) if predictions else model
 
 
 def _describe_load_error(error: EnsembleError, member: Member, path: Path) -> str:

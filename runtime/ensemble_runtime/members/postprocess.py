@@ -84,7 +84,7 @@ def add_postprocessing(
     is_checked = predictions is not None and any(
         spec.has_probabilities or (spec.scores and predictions is not Predictions.VALUES) for spec in read
     )
-    needs_samples = is_checked or any(spec.kind is OutputKind.BINARY for spec in read)
+    needs_samples = is_checked or _has_binary_output(read)
     samples = _read_or_probe(member, model, inputs, artifacts) if needs_samples and probes else None
     steps: list[list[_Step]] = []
     for spec, sample in zip_longest(read, samples or ()):
@@ -102,6 +102,10 @@ def add_postprocessing(
                 steps[-1].append(softmax if declared is Predictions.LOGITS else _log_probabilities)
         steps[-1] += _reordering(spec, member, logits=predictions is Predictions.LOGITS)
     return _ConvertedOutputs(model, outputs, steps) if any(steps) or len(read) < len(outputs) else model
+
+
+def _has_binary_output(outputs: Sequence[TensorSpec]) -> bool:
+    return any(spec.kind is OutputKind.BINARY for spec in outputs)
 
 
 class _ConvertedOutputs(PostprocessedModel):

@@ -104,6 +104,12 @@ def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], seconds: flo
     return is_slow and outputs is not None and all(values.shape[:1] == (1,) for values in outputs)
 
 
+def _is_too_slow_to_batch(model: Model, inputs: Sequence[TensorSpec], device: Device, first_seconds: float) -> bool:
+    """A slow first call is repeated, because it may only have compiled the model."""
+    was_slow = device.kind is DeviceKind.CPU and first_seconds >= _UNBATCHED_ROW_SECONDS
+    return was_slow and _is_single_row_slow(model, inputs, _UNBATCHED_ROW_SECONDS)
+
+
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
     random, length = np.random.default_rng(1), find_working_length(model, inputs, _PROBE_LENGTH)
     row, other = ([random_rows(spec, 1, length, random) for spec in inputs] for _ in range(2))
@@ -111,8 +117,7 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
     alone = try_predict(model, row)
     if alone is None:
         return _with_traced_batch_size(member, model, row)
-    was_slow = device.kind is DeviceKind.CPU and time.thread_time() - started >= _UNBATCHED_ROW_SECONDS
-    if was_slow and _is_single_row_slow(model, inputs, _UNBATCHED_ROW_SECONDS):  # a first call may only have compiled
+    if _is_too_slow_to_batch(model, inputs, device, time.thread_time() - started):
         return FixedBatchModel(model, 1)
     if len(alone[0]) != 1:
         return model  # the first axis is not the batch axis; warm-up reports this
@@ -147,16 +152,20 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
         return model
     second = try_predict(model, other)
     is_constant = second is not None and relative_difference(alone, second, tolerance, scales) <= tolerance
+    _warn_of_interaction(member, *found, is_constant=is_constant)
+    return FixedBatchModel(model, 1)
+
+
+def _warn_of_interaction(member: Member, difference: float, neighbors: str, *, is_constant: bool) -> None:
     logger.warning(
         "member '%s': a row's output depends on the other rows of the batch, by %.1f%% next to %s rows, so rows run "
         "one at a time, which is slow%s. Export it after `.eval()`, quantize it statically, or set the member's "
         "`rowsInteract: true` to batch it anyway",
         member.name,
-        100 * min(found[0], 1),
-        found[1],
+        100 * min(difference, 1),
+        neighbors,
         "; every single row gets the same output, which indicates batch norm in training mode" if is_constant else "",
     )
-    return FixedBatchModel(model, 1)
 
 
 def _predict_with_neighbors(

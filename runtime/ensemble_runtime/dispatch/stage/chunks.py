@@ -48,7 +48,7 @@ def has_large_result(chunk: Chunk) -> bool:
     """Return whether `copy_result` would block the event loop."""
     job = chunk.task.job
     config = job.pipeline.config
-    size = sum(chunk.lease.output(index).nbytes for index in range(len(config.outputs)))
+    size: int = sum(chunk.lease.output(index).nbytes for index in range(len(config.outputs)))
     copies = 1 + len(config.members) if job.options.individually else 1
     return copies * size > _MAX_INLINE_BYTES
 

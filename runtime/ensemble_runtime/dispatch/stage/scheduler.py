@@ -188,7 +188,7 @@ class StageScheduler:
     def _watch_dropped_task(self, task: Task, worker: WorkerConnection) -> None:
         """Have the worker killed if the task's current step never returns.
 
-        A step within the server's timeout is healthy, however early its client has given up. The worker also holds
+        A step within the server's timeout is healthy, however early its client has disconnected. The worker also holds
         the items of other clients.
         """
         job = task.job
