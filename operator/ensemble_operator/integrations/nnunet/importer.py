@@ -36,8 +36,11 @@ _SIZE_MARGIN = 3
 _BYTES_PER_VOXEL = 16
 _BYTES_PER_CHANNEL = 16
 """For each channel of the scan or of the logits, with the copies for resampling and for probabilities."""
-_MIN_QUEUE_ROWS = 8
+_MIN_QUEUE_ROWS = 4
+"""A scan gets three of them: one that is predicted, one that is copied from the device, and one that is merged."""
+_MAX_QUEUE_ROWS = 8
 """Each row is work for every fold, so this many keep 16 GPUs busy with five folds."""
+_ARENA_BYTES = 2 * 2**30
 
 
 def _is_result_folder(path: Path) -> bool:
@@ -172,8 +175,8 @@ def _declare_serving(patch_shape: list[int], logits_shape: list[int], folds: int
         "maxBodyMib": _MAX_BODY_MIB,
     }
     row_bytes = 4 * (math.prod(patch_shape) + (folds + 1) * math.prod(logits_shape))
-    if _MIN_QUEUE_ROWS * row_bytes > MAX_ARENA_BYTES:
-        serving["queueRows"] = _MIN_QUEUE_ROWS
+    if _MAX_QUEUE_ROWS * row_bytes > MAX_ARENA_BYTES:
+        serving["queueRows"] = max(_MIN_QUEUE_ROWS, min(_MAX_QUEUE_ROWS, _ARENA_BYTES // row_bytes))
     return serving
 
 
