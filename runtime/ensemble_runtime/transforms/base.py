@@ -91,6 +91,8 @@ class Split(ABC):
 
     count: int = 1
     """The number of parts, or an upper bound. It is used for progress and scheduling."""
+    borrows_outputs: bool = False
+    """Whether `add` is quick and keeps no reference to its arrays. It then gets views of the arena, and not copies."""
 
     @abstractmethod
     def parts(self) -> Iterator[Part]:

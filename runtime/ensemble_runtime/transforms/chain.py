@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -194,6 +195,18 @@ class ItemRun:
         self.progress = min(1.0, self.progress + origin.share)
         self._add_outputs(origin, outputs)
 
+    def read_outputs(self, origin: Origin, views: Tensors) -> Callable[[], None]:
+        """Begin an `add` of outputs whose memory is valid only during this call, and return the rest of it.
+
+        The rest may take long, because it may finish the item. Run it before the next `take_rows`.
+        """
+        if not origin.node.split.borrows_outputs:
+            copies = {name: values.copy() for name, values in views.items()}
+            return partial(self.add, origin, copies)
+        self.progress = min(1.0, self.progress + origin.share)
+        self._pass_to_split(origin, views)
+        return partial(self._count_added, origin.node)
+
     def _split(self, depth: int, item: Tensors, origin: Origin | None) -> None:
         transform = self._chain.transforms[depth]
         with convert_errors(_name(transform), is_reading_item=True):
@@ -232,9 +245,15 @@ class ItemRun:
         self._next_row = Row(inputs, origin)
 
     def _add_outputs(self, origin: Origin, outputs: Tensors) -> None:
+        self._pass_to_split(origin, outputs)
+        self._count_added(origin.node)
+
+    def _pass_to_split(self, origin: Origin, outputs: Tensors) -> None:
         node = origin.node
         with convert_errors(_name(self._chain.transforms[node.depth])):
             node.split.add(origin.index, outputs)
+
+    def _count_added(self, node: _Node) -> None:
         node.added += 1
         self._settle(node)
 

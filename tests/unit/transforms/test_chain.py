@@ -127,6 +127,45 @@ def test_any_order_of_outputs_gives_the_result_of_the_recursion() -> None:
         assert make_chain(kinds).run(item, predict, batch_size=random.randint(1, 5)) == {"y": expected}, seed
 
 
+@pytest.mark.parametrize("is_borrowing", [True, False])
+def test_outputs_may_be_overwritten_once_they_are_read(is_borrowing: bool) -> None:
+    """A split that borrows adds the outputs at once, and any other may keep them."""
+    finished = []
+
+    class Total(Split):
+        count = 3
+        borrows_outputs = is_borrowing
+
+        def __init__(self) -> None:
+            self.terms: list[Any] = []
+
+        def parts(self) -> Iterator[Any]:
+            return ({"x": np.array(index)} for index in range(self.count))
+
+        def add(self, index: int, outputs: Tensors) -> None:
+            self.terms.append(int(outputs["y"]) if is_borrowing else outputs["y"])
+
+        def finish(self) -> Tensors:
+            finished.append(self)
+            return {"y": np.array(sum(self.terms))}
+
+    class Totals(Transform[TransformOptions]):
+        def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
+            return Total()
+
+    run = make_chain([Totals, Totals]).start({"x": np.array(0)})
+    while rows := run.take_rows(4):
+        arena = np.array([predict(row.inputs)["y"] for row in rows])
+        finished.clear()
+        steps = [run.read_outputs(row.origin, take_row({"y": arena}, index)) for index, row in enumerate(rows)]
+        assert not finished, "finishing may take long, and must not hold the rows"
+        arena[:] = -1
+        for step in steps:
+            step()
+    assert run.result == {"y": 3 * (1 + 8 + 15)}
+    assert run.progress == 1
+
+
 def test_the_batched_form_equals_the_items_one_by_one() -> None:
     chain = make_chain([Shift, Shift])
     items = {"x": np.arange(5)}

@@ -43,6 +43,8 @@ class Flips(Transform[FlipOptions]):
 
 
 class _FlipSplit(Split):
+    borrows_outputs = True
+
     def __init__(self, transform: Flips, item: Tensors, wanted: frozenset[str]) -> None:
         self.count = len(transform.flips)
         self._transform = transform
@@ -94,8 +96,9 @@ class _Mean:
     def add(self, flip: Flip, values: Array) -> None:
         terms = self._averaging.to_terms(_flip_array(values, self._spatial_axes, flip))
         if self._total is None:
-            self._total = np.zeros(terms.shape, np.result_type(terms.dtype, np.float32))
-        self._total += terms
+            self._total = np.array(terms, np.result_type(terms.dtype, np.float32), order="C")
+        else:
+            self._total += terms
         self._count += 1
 
     def finish(self) -> Array:

@@ -133,7 +133,11 @@ class Blender:
             self._sums = np.zeros((*channels, *self._grid.image), np.float32)
         in_image, in_window = self._grid.get_regions(index)
         visible = values[_index_last_axes(in_window)]
-        self._sums[_index_last_axes(in_image)] += visible * self._weights[in_window]
+        sums = self._sums[_index_last_axes(in_image)]
+        weights = self._weights[in_window]
+        # One channel at a time, because a temporary array of the window's size would cost more than the arithmetic.
+        for channel in np.ndindex(visible.shape[: -weights.ndim]):
+            sums[channel] += visible[channel] * weights
 
     def finish(self) -> Array:
         """Return the result, (..., *image), once every window has been added."""

@@ -102,6 +102,8 @@ class SlidingWindows(Transform[WindowOptions]):
 
 
 class _WindowSplit(Split):
+    borrows_outputs = True
+
     def __init__(
         self,
         transform: SlidingWindows,

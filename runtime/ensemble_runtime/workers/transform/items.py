@@ -116,13 +116,14 @@ class ItemRunner:
         self._session.send(Filled(task.number))
 
     def _merge(self, task: _Task, merge: Merge) -> None:
-        outputs = self._session.copy_outputs(merge)
+        views = self._session.view_outputs(merge)
         origins = [task.in_flight.popleft() for _ in range(merge.rows)]
-        # The rows are returned first, because the last `add` also finishes the item, which may take long.
         progress = task.run.progress + sum(origin.share for origin in origins)
+        steps = [task.run.read_outputs(origin, take_row(views, position)) for position, origin in enumerate(origins)]
+        # The rows are returned first, because the last step also finishes the item, which may take long.
         self._session.send(Merged(task.number, min(1.0, progress)))
-        for position, origin in enumerate(origins):
-            task.run.add(origin, take_row(outputs, position))
+        for step in steps:
+            step()
 
     def _offer_or_finish(self, task: _Task) -> Reply | None:
         run = task.run

@@ -78,6 +78,10 @@ class WorkerSession:
 
     def copy_outputs(self, merge: Merge) -> Tensors:
         """Return a copy of the outputs of some rows, which a transform may keep."""
+        return {name: rows.copy() for name, rows in self.view_outputs(merge).items()}
+
+    def view_outputs(self, merge: Merge) -> Tensors:
+        """Return the outputs of some rows in the arena. They are valid until `Merged` is sent."""
         specs = self._combined_outputs
         areas = self._arena.outputs
         if merge.member is not None:
@@ -87,7 +91,7 @@ class WorkerSession:
         for spec, area, shape in zip(specs, areas, merge.shapes, strict=True):
             if merge.member is None or not spec.is_derived:
                 rows = view_packed_rows(area, row_stride(spec), spec.numpy, shape, merge.base, merge.base, merge.rows)
-                outputs[spec.name] = rows.copy()
+                outputs[spec.name] = rows
         return outputs
 
     def count_items(self, items: int) -> None:
