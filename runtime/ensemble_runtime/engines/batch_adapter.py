@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import mmap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -23,6 +23,9 @@ from ensemble_runtime.config import TensorSpec
 
 __all__ = ["BatchAdapter", "FusedSums", "Rows", "SyntheticBatches", "allocate_shared_table"]
 
+_BLOCK_ELEMENTS = 2**15
+"""Larger rows are summed in blocks of this size, whose intermediate results stay in the CPU's cache."""
+
 
 @dataclass(frozen=True, slots=True)
 class FusedSums:
@@ -37,7 +40,14 @@ class FusedSums:
 
     def add_up(self, rows: Rows, outputs: Sequence[Array]) -> bool:
         """Compute and write the sums of all members' outputs; see `put`."""
-        return self.put(rows, [weighted_sum(outputs, terms) for terms in self.terms])
+        is_finite = True
+        for table, terms in zip(self.tables, self.terms, strict=True):
+            if table.size > _BLOCK_ELEMENTS * len(table):
+                is_finite &= _write_sum_in_blocks(table, rows, outputs, terms)
+            else:
+                table[rows] = total = weighted_sum(outputs, terms)
+                is_finite &= find_non_finite_rows([total]) is None
+        return is_finite
 
     def put(self, rows: Rows, sums: Sequence[Array]) -> bool:
         """Write the sums, and return whether they are finite, which implies that all their terms are."""
@@ -46,7 +56,21 @@ class FusedSums:
         return find_non_finite_rows(sums) is None
 
 
-def weighted_sum(outputs: Sequence[Array], terms: SumTerms) -> Array:
+def _write_sum_in_blocks(table: Array, rows: Rows, outputs: Sequence[Array], terms: SumTerms) -> bool:
+    """Write a weighted sum without temporary tensors of its size, and return whether it is finite."""
+    is_finite = True
+    for position, row in enumerate(np.arange(len(table))[rows]):
+        destination = table[row].reshape(-1)
+        sources = {index: outputs[index][position].reshape(-1) for index, _ in terms}
+        for start in range(0, len(destination), _BLOCK_ELEMENTS):
+            block = slice(start, start + _BLOCK_ELEMENTS)
+            total = weighted_sum({index: source[block] for index, source in sources.items()}, terms)
+            destination[block] = total
+            is_finite &= find_non_finite_rows([total]) is None
+    return is_finite
+
+
+def weighted_sum(outputs: Sequence[Array] | Mapping[int, Array], terms: SumTerms) -> Array:
     """Return the weighted sum of tensors, with the same rounding as the combiner."""
     (first, weight), *others = terms
     total: Array = outputs[first] * weight

@@ -14,7 +14,7 @@ from ensemble_runtime.combine.combiner import OutputAccumulators
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import partial_sum_leaders, summed_groups
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums, Rows
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums, Rows, weighted_sum
 from support.stepped_pipeline import arena_of, make_config
 
 NAMES = "abcd"
@@ -84,6 +84,27 @@ def test_fused_sum_equals_combiner_result(
         assert accumulators.finalise(selected)
         for output, table in enumerate(through.sums.tables):
             np.testing.assert_array_equal(table[rows], arena.output_rows(output)[rows])
+
+
+@pytest.mark.parametrize("rows", CHOSEN, ids=["slice", "list", "array"])
+def test_large_rows_have_the_same_sums_as_small_ones(rows: Rows) -> None:
+    """They are summed in blocks, of which the last one is partial here."""
+    members = [{"name": name, "weight": 1 + index} for index, name in enumerate(NAMES)]
+    outputs = [OUTPUTS[0] | {"shape": [3, 50_001]}]
+    combination = {"rule": "WeightedMean", "predictions": "Values"}
+    configuration = config(members=members, outputs=outputs, combination=combination, folds=[list(NAMES)])
+    random = np.random.default_rng(0)
+    answers = [random.random((5, 50_001, 3), np.float32).transpose(0, 2, 1) for _ in NAMES]
+    through = adapter(configuration, answers)
+    assert through.sums is not None
+
+    assert through.compute(rows, individually=False) is None
+    np.testing.assert_array_equal(through.sums.tables[0][rows], weighted_sum(answers, through.sums.terms[0]))
+    assert all(np.isnan(table).all() for table in through.outputs)
+
+    answers[1][3, -1, -1] = np.inf
+    bad = through.compute(rows, individually=False)
+    assert bad is not None and bad.tolist() == [False, False, False, True, False]
 
 
 @pytest.mark.parametrize("spoilt", [np.nan, np.inf, -np.inf])
