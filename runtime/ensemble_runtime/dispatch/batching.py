@@ -65,6 +65,8 @@ _RETRY_AFTER = 1.0
 _SWEEPS_PER_DEADLINE = 50
 _SAMPLE_SECONDS = 0.25
 """Interval at which a request is sampled to measure each member's agreement with the ensemble."""
+_SAMPLE_BYTES_PER_SECOND = 2**24
+"""Where members are summed, a sample has their own outputs copied too, so the interval grows with their size."""
 _SHADOW_SHARE = 4
 """A shadow member whose queue holds a quarter of the pipeline is skipped by new requests."""
 _DEAD_COMBINER_GRACE = 1.0
@@ -142,6 +144,7 @@ class Batcher:
         self._requests = arena.requests.words()
         self._sums = bool(summed_groups(config) or shard_summed_members(config))
         """Whether fused groups or shards sum their members, so that per-member outputs exist only on request."""
+        self._sample_row_bytes = len(config.members) * sum(geometry.output_strides) if self._sums else 0
         self._segment = min(geometry.segments)
         self._wake = WorkerNotifier(arena, doorbells).ring
         self._pending: list[RowLease] = []
@@ -232,7 +235,7 @@ class Batcher:
         now = self._loop.time()
         if now >= self._next_sample and self._can_sample(options):
             lease.sampled = len(pipeline.member_agreement) > 1
-            self._next_sample = now + _SAMPLE_SECONDS
+            self._next_sample = now + max(_SAMPLE_SECONDS, rows * self._sample_row_bytes / _SAMPLE_BYTES_PER_SECOND)
         combined = pipeline.combined
         needed = pipeline.needed if options.min_members is None else min(options.min_members, combined)
         requests.flags[slot] = (
