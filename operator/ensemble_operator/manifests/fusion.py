@@ -9,11 +9,18 @@ from statistics import median
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import PlanMember
-from ensemble_operator.profiles.profile import Point
+from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
-from ensemble_runtime.config import Combination, DeviceKind, Hosting, OutputKind
-from ensemble_runtime.config.fusion import can_gain_from_fusion
+from ensemble_runtime.config import Combination, DeviceKind, Hosting, OutputKind, TensorSpec
+from ensemble_runtime.config.fusion import (
+    can_gain_from_fusion,
+    can_sum_outputs,
+    estimate_combining_seconds,
+    has_large_outputs,
+)
 from ensemble_runtime.config.sizes import can_share_gpu_process
+from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 
 _FUSION_DEVICE_KINDS = {DeviceKind.CPU, DeviceKind.GPU}
 """Device kinds that support fused groups."""
@@ -41,6 +48,25 @@ def has_single_gpu_process(spec: EnsembleSpec) -> bool:
     """Return whether the members on one GPU run in one process, which uploads the inputs once."""
     fixed = all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs))
     return fixed and spec.serving.hosting is not Hosting.ISOLATED and can_share_gpu_process(spec.members)
+
+
+def is_fused_only_to_sum(outputs: Sequence[TensorSpec], kind: DeviceKind, profile: Profile) -> bool:
+    """Return whether a member is too large to compute faster when fused, so that only its summed outputs can gain."""
+    return has_large_outputs(outputs) and not can_gain_from_fusion(kind, profile.points[0].seconds)
+
+
+def estimate_combiner_rate(
+    spec: EnsembleSpec, members: Sequence[PlanMember], devices: Sequence[Device]
+) -> float | None:
+    """Return `Problem.combiner_rate`, if transforms split each item into rows whose outputs are worth summing."""
+    if not spec.transforms or keeps_outputs(spec):
+        return None
+    kinds = {device.type: device.kind for device in devices}
+    for member in members:
+        for type_, profile in member.profiles.items():
+            if profile.architecture and is_fused_only_to_sum(spec.outputs, kinds[type_], profile):
+                return 1 / (len(members) * estimate_combining_seconds(spec.outputs))
+    return None
 
 
 def add_missing_fusion_costs(
@@ -91,14 +117,32 @@ def find_fusion_groups(
     types = {device.type: device.kind for device in devices}
     groups: dict[object, list[str]] = {}
     for member in spec.members:
-        able = [type_ for type_, kind in types.items() if can_be_fused(spec, member, kind)]
-        found = (profiles.get(digests[member.name], type_, member.precision.value) for type_ in able)
-        architecture = next((profile.architecture for profile in found if profile and profile.architecture), None)
+        architecture = _find_architecture(spec, member, digests[member.name], types, profiles)
         if architecture is not None:
             stages = cascade.stages if cascade is not None else ()
             stage = next((i for i, names in enumerate(stages) if member.name in names), None)
             groups.setdefault((architecture, stage, *_get_fusion_key(member)), []).append(member.name)
     return tuple(tuple(names) for names in groups.values() if len(names) > 1)
+
+
+def _find_architecture(
+    spec: EnsembleSpec, member: MemberSpec, digest: str, kinds: Mapping[str, DeviceKind], profiles: ProfileTable
+) -> str | None:
+    """Return a member's architecture, if it can gain from fusion on one of these device types."""
+    for type_, kind in kinds.items():
+        profile = profiles.get(digest, type_, member.precision.value)
+        if profile is None or not profile.architecture or not can_be_fused(spec, member, kind):
+            continue
+        if not is_fused_only_to_sum(spec.outputs, kind, profile) or _needs_only_sums(spec):
+            return profile.architecture
+    return None
+
+
+def _needs_only_sums(spec: EnsembleSpec) -> bool:
+    """Return whether the ensemble can serve without the outputs of single members."""
+    # A row for one member, as in a patch cascade, would run its whole group.
+    names_members = any(transform.parse_options().names_members for transform in spec.transforms or ())
+    return can_sum_outputs(spec.outputs, spec.combination) and not names_members and not is_stacked(spec.inputs)
 
 
 def equalize_latencies(members: Sequence[PlanMember], folds: Iterable[Sequence[str]]) -> tuple[PlanMember, ...]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.fusion import equalize_latencies, find_fusion_groups
+from ensemble_operator.manifests.fusion import equalize_latencies, estimate_combiner_rate, find_fusion_groups
 from ensemble_operator.manifests.transforms import add_transform_stage
 from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
@@ -177,6 +177,7 @@ def build_problem(
         move_cost=objective.move_cost,
         open_stages=build_open_stages(spec),
         folds=tuple(fold for fold in fused if fold is not None),
+        combiner_rate=estimate_combiner_rate(spec, members, devices) if groups else None,
     )
     return add_transform_stage(problem, spec, profiles, local_cores)
 

@@ -13,12 +13,13 @@ from ensemble_operator.inventory.cpu import MILLIS, compute_pod_millis
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.inventory.pools import get_pod_group
+from ensemble_operator.manifests.fusion import is_fused_only_to_sum
 from ensemble_operator.manifests.labels import Cell
 from ensemble_operator.manifests.prediction_log import compute_writer_bytes
 from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point
-from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
+from ensemble_runtime.config import IN_FLIGHT, DeviceKind, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES
 
@@ -81,6 +82,8 @@ _GROWTH = 1.25
 """The size of a retrained model, relative to the previous one, that a pod has spare memory for."""
 _BUFFERED_BODIES = 2
 """The number of maximum-size request bodies that a gateway may buffer outside the arena."""
+_TUNING_BATCHES = 13
+"""About the batches of outputs that a fused group holds on the host while it verifies its engines on a GPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,21 +130,55 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     cores = sum(core_count(device.type) for device in part.of(DeviceKind.CPU))
     gpus = part.of(DeviceKind.GPU)
     shared = _round_up_to_mib(shared_memory_bound(config)) + MIB
-    cells = sum(get_host_bytes(cell, plan) for cell in part.cells)
+    cells, loading = _compute_cell_requests(part, plan, config)
     connections = CONNECTION_BYTES * sum(remote.connections for remote in config.remotes)
     gateways = config.serving.gateway_count
     held_bodies = _BUFFERED_BODIES + (BUDGET_BODIES if config.transforms else 0)
     bodies = gateways * held_bodies * config.serving.max_body_mib * MIB
     own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + compute_writer_bytes(config.serving)
     transform_millis, transform_bytes = _compute_transform_requests(plan) if part.head else (0, 0)
+    # No request arrives before the models are loaded, so loading and requests use the same memory.
+    transient = max(loading, bodies + transform_bytes)
     anonymous = Counter(get_resource_name(device) for device in gpus if device.driver is None)
     return Resources(
         cpu_millis=compute_pod_millis(cores, len(gpus)) + compute_extra_gateway_millis(gateways) + transform_millis,
-        memory_bytes=_round_up_to_mib(own + cells + connections + bodies + shared + transform_bytes),
+        memory_bytes=_round_up_to_mib(own + cells + connections + shared + transient),
         shared_memory_bytes=shared,
         gpus=tuple(sorted(anonymous.items())),
         exclusive=bool(cores),
     )
+
+
+def list_summing_gpu_groups(part: PodPlan, plan: Plan, config: RuntimeConfig) -> list[list[Cell]]:
+    """Return the cells of each group that is fused on one of a pod's GPUs only to sum its large outputs there."""
+    members = {member.name: member for member in plan.problem.members}
+    groups = []
+    for gpu in part.of(DeviceKind.GPU):
+        for names in plan.problem.folded:
+            cells = [cell for cell in part.cells if cell[0] == gpu and cell[1] in names]
+            if cells and is_fused_only_to_sum(config.outputs, gpu.kind, members[names[0]].profiles[gpu.type]):
+                groups.append(cells)
+    return groups
+
+
+def _compute_cell_requests(part: PodPlan, plan: Plan, config: RuntimeConfig) -> tuple[int, int]:
+    """Return the host memory of a pod's cells, and the additional memory that they need only while they load.
+
+    The GPU memory of a summing group is mostly activations, which never reach the host. Its host memory is that of
+    one process, with a pinned buffer for each batch in flight.
+    """
+    row_bytes = sum(spec.row_bytes for spec in config.outputs)
+    groups = list_summing_gpu_groups(part, plan, config)
+    grouped = [cell for cells in groups for cell in cells]
+    serving = sum(get_host_bytes(cell, plan) for cell in part.cells if cell not in grouped)
+    loading = 0
+    for cells in groups:
+        _, _, batch_size = cells[0]
+        batch_bytes = batch_size * (len(cells) + 1) * row_bytes
+        serving += GPU_CELL_BYTES + IN_FLIGHT * batch_bytes
+        # Members are loaded and checked one at a time.
+        loading += max(get_cell_bytes(cell, plan) for cell in cells) + _TUNING_BATCHES * batch_bytes
+    return serving, loading
 
 
 def _compute_transform_requests(plan: Plan) -> tuple[int, int]:

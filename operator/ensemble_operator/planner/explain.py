@@ -94,6 +94,8 @@ def _explain_members(plan: Plan, cells: int | None) -> Explanation:
 def describe_skipped_fusion(plan: Plan) -> tuple[str, ...]:
     """Describe each group that is not fused because of single-row latency. The plan's bound excludes such groups."""
     problem = plan.open_problem
+    if problem.combiner_rate is not None:
+        return ()
     descriptions = []
     for fold in problem.folds:
         is_fused = fold.members in plan.problem.folded

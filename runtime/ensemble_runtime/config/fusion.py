@@ -11,20 +11,52 @@ A group may have cells on other nodes. The head then requests all its members at
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ensemble_runtime.config.base import Datatype, DeviceKind
+from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.stacking import is_stacked
 
 _SMALL_SECONDS = {"CPU": 2e-3, "GPU": 1e-2}
 """The latency of the smallest batch up to which fusion may help. GPUs are launch-bound for several milliseconds."""
+_LARGE_OUTPUT_BYTES = 4 * 2**20
+_COMBINED_BYTES_PER_SECOND = 4e9
+"""About the rate at which one core adds a member's large outputs. Copying them into the arena takes as long again."""
+_MIN_COMBINING_SHARE = 0.01
 
 
 def can_gain_from_fusion(kind: DeviceKind, seconds: float) -> bool:
     """Return whether a member whose smallest batch takes `seconds` is small enough to gain from fusion."""
     return seconds <= _SMALL_SECONDS.get(kind.value, 0.0)
+
+
+def has_large_outputs(outputs: Sequence[TensorSpec]) -> bool:
+    """Return whether a row's outputs take milliseconds to copy, as the logits of a 3-D patch do."""
+    is_fixed = all(spec.fixed for spec in outputs)
+    return is_fixed and sum(spec.row_bytes for spec in outputs) >= _LARGE_OUTPUT_BYTES
+
+
+def estimate_combining_seconds(outputs: Sequence[TensorSpec]) -> float:
+    """Return about the time that the combiner needs for one row of one member, if the outputs are large."""
+    return sum(spec.row_bytes for spec in outputs) / _COMBINED_BYTES_PER_SECOND
+
+
+def can_gain_from_summing(outputs: Sequence[TensorSpec], row_seconds: float) -> bool:
+    """Return whether combining a member's outputs takes a notable share of the time in which it predicts a row.
+
+    Slower members stay apart, because each device of a fused group needs the memory of all its members.
+    """
+    return has_large_outputs(outputs) and estimate_combining_seconds(outputs) >= _MIN_COMBINING_SHARE * row_seconds
+
+
+def can_sum_outputs(outputs: Sequence[TensorSpec], combination: Combination) -> bool:
+    """Return whether each output is a weighted sum of the members' values, without rounding or a cascade."""
+    is_plain = all(is_plain_mean(spec, combination.of(spec, outputs)) for spec in outputs)
+    is_exact = all(spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in outputs)
+    return is_plain and is_exact and combination.cascade is None
 
 
 def group_leaders(config: RuntimeConfig) -> tuple[int, ...]:
@@ -59,13 +91,11 @@ def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     That requires a linear rule and no logits. It does not apply in a cascade, where the gateway sums, or to a
     multi-node ensemble, where each shard does.
     """
-    if not config.folds or config.combination.cascade is not None or config.remotes or config.shard:
+    if not config.folds or config.remotes or config.shard:
         return ()
     if is_stacked(config.inputs):  # higher levels read each member's own rows
         return ()
-    plain = all(is_plain_mean(spec, config.combination.of(spec, config.outputs)) for spec in config.outputs)
-    exact = all(spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
-    if not (plain and exact and config.has_fixed_shapes):
+    if not (config.has_fixed_shapes and can_sum_outputs(config.outputs, config.combination)):
         return ()
     indices = {member.name: index for index, member in enumerate(config.members)}
     return tuple(tuple(indices[name] for name in group) for group in config.folds)

@@ -12,6 +12,7 @@ from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.fusion import has_large_outputs
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Choice, ModelBenchmark, Policy, autotune, is_beside_serving
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate
@@ -90,6 +91,9 @@ def _is_tabular_on_cpu(group: FusionGroup) -> bool:
 
 def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | None) -> Model:
     reference: Model = SequentialModel(group.models)
+    if group.device.kind is DeviceKind.CPU and has_large_outputs(group.outputs):
+        # The engines save only the overhead of calls, and verifying one would hold many rows of all members' outputs.
+        return reference
     cache = cache or TuningCache()
     subject = f"fusion group of '{group.members[0].name}'"
     sizes = tuning_batch_sizes(batch_size)

@@ -28,9 +28,9 @@ from typing import Any
 
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, ProfileRequest
-from ensemble_runtime.config import Device, DeviceKind, Member
+from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
-from ensemble_runtime.config.fusion import can_gain_from_fusion
+from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_summing
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.profiling.batches import read_sample
@@ -62,7 +62,7 @@ def measure_fusion_cost(
 ) -> Iterator[dict[str, Any]]:
     """Yield the records that lack ``furtherSeconds``, adding the time per batch of each additional fused member.
 
-    The cost is measured by fusing copies of the member. Large members are skipped, since they gain nothing from fusion.
+    The cost is measured by fusing copies of the member. Large members are skipped, since they compute no faster fused.
     If the measurement fails, the records are yielded unchanged, so that the caller does not request it again.
 
     Args:
@@ -99,6 +99,21 @@ def measure_fusion_cost(
         process.end()
 
 
+def estimate_summing_cost(
+    outputs: Sequence[TensorSpec], known: Mapping[int, dict[str, Any]]
+) -> Iterator[dict[str, Any]]:
+    """Yield the records that lack ``furtherSeconds``, if fusion pays off because only the members' sum is copied.
+
+    The members are assumed to compute no faster than apart, so nothing is measured.
+    """
+    row_seconds = min((record["seconds"] / size for size, record in known.items()), default=math.inf)
+    if not can_gain_from_summing(outputs, row_seconds):
+        return
+    for record in known.values():
+        if not record.get("furtherSeconds"):
+            yield record | {"furtherSeconds": record["seconds"]}
+
+
 def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """Profile the members of a request.
 
@@ -115,8 +130,9 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
         ``"uploadSeconds"`` and ``"downloadSeconds"``, which seconds excludes. Quick records of trees add
         ``"isForest"``.
 
-        If the request enables fusion, small members yield their results again, including the known sizes, with
-        ``"architecture"`` and ``"furtherSeconds"``, the time per batch of each additional fused member.
+        If the request enables fusion, small members and those with large outputs yield their results again, including
+        the known sizes, with ``"architecture"`` and ``"furtherSeconds"``, the time per batch of each additional fused
+        member.
 
     Raises:
         EnsembleError: A model or a device is unusable, or the smallest batch does not fit in memory.
@@ -169,10 +185,11 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
 def _profile_fusion(
     subject: ProfiledMember, device: Device, records: Mapping[int, dict[str, Any]], key: Mapping[str, str]
 ) -> Iterator[dict[str, Any]]:
-    """Yield the records of `measure_fusion_cost`, with the profile's key and the member's architecture."""
+    """Yield the records with their fusion cost, the profile's key and the member's architecture."""
+    measured = list(measure_fusion_cost(subject, device, records, is_quick=subject.is_quick))
     architecture = None
-    for record in measure_fusion_cost(subject, device, records, is_quick=subject.is_quick):
-        if architecture is None:  # hashing parses the whole file, and large members have no such records
+    for record in measured or estimate_summing_cost(subject.outputs, records):
+        if architecture is None:  # hashing parses the whole file, and most large members have no such records
             hashed = architecture_hash(verified_path(subject.model), subject.member.model.format)
             # A model without an architecture hash matches only itself.
             architecture = hashed or key["digest"][:ARCHITECTURE_DIGITS]

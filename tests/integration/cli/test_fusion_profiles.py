@@ -26,7 +26,9 @@ from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import build_table
 from ensemble_operator.reports.plan_tables import render_plan
+from ensemble_runtime.commands.profiling import ProfileRequest
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.profiling.profiler import profile
 
 SECONDS = {1: 1e-4, 8: 2e-4}
 
@@ -156,3 +158,23 @@ def test_missing_model_is_planned_from_its_stored_profile(
     manifest.write_text(text)
     assert {point.further_seconds for point in points(prepare_planning(manifest, []))} == {0.0}
     assert "without this profile" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("seconds", "is_fusable"), [(0.03, True), (18.0, False)])
+def test_large_outputs_get_a_fusion_cost_without_a_measurement(
+    tmp_path: Path, seconds: float, is_fusable: bool
+) -> None:
+    """The model does not have these tensors, so running it would fail."""
+    model = {"uri": net(tmp_path / "fold.onnx", 0).as_uri(), "format": "ONNX"}
+    request = {
+        "members": [{"name": "fold", "model": model}],
+        "inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 128, 128, 128]}],
+        "outputs": [{"name": "y", "datatype": "FP32", "shape": [14, 128, 128, 128]}],
+        "devices": [{"name": "cpu0", "kind": "CPU", "type": "cpu-1", "memoryBytes": 2**30, "cores": [0]}],
+        "batchSizes": [1],
+        "known": [{"batchSize": 1, "seconds": seconds, "memoryBytes": 2**20}],
+        "folds": True,
+    }
+    records = profile(ProfileRequest.model_validate(request), tmp_path / "cache")
+    costs = [record["furtherSeconds"] for record in records if record.get("architecture")]
+    assert costs == ([seconds] if is_fusable else [])

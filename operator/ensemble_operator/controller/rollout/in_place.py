@@ -25,7 +25,13 @@ from ensemble_operator.controller.rollout.history import (
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.replica import build_pod_configs
-from ensemble_operator.manifests.resources import MIB, PodPlan, get_cell_bytes, get_incremental_bytes
+from ensemble_operator.manifests.resources import (
+    MIB,
+    PodPlan,
+    get_cell_bytes,
+    get_incremental_bytes,
+    list_summing_gpu_groups,
+)
 from ensemble_operator.manifests.revision import (
     PodRevision,
     RolloutFailure,
@@ -311,6 +317,9 @@ class _UpdateBuilder:
             if not labels.annotate_update(Update(current=Version.of(config, "a"), candidate=Version.of(desired, "b"))):
                 return "the two versions are too large for a pod's annotations", ()
             plan = self.decision.placement.plans[place[0]]
+            summed = {member for cells in list_summing_gpu_groups(part, plan, config) for _, member, _ in cells}
+            if summed.intersection(change.loads):
+                return "a fused group with large outputs needs the memory of running requests to load on a GPU", ()
             if change.loads and (shortfall := _check_memory(part, plan, change.loads, candidate, budgets.get(place))):
                 return shortfall, ()
             loads |= dict.fromkeys(change.loads)

@@ -169,6 +169,7 @@ def _canonical_key(problem: Problem) -> Hashable:
         tuple(sorted(problem.running.items())),
         problem.open_stages,
         tuple((fold.members, tuple(sorted(fold.profiles.items()))) for fold in problem.folds),
+        problem.combiner_rate,
         problem.fixed,
         problem.transform,
     )

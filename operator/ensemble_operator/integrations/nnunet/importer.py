@@ -75,7 +75,7 @@ def _convert(request: ImportRequest) -> ImportedEnsemble:
             "outputs": [{"name": LOGITS, "datatype": "FP32", "shape": logits_shape, "kind": "Regression"}],
             "members": [_declare_member(request, fold) for fold in folds],
             "combination": {"rule": "Mean"},
-            "serving": _declare_serving(patch_shape, logits_shape, len(folds)),
+            "serving": declare_serving(patch_shape, logits_shape, len(folds)),
             # A new pod may wait for the device of one that drains, and then needs its startup time.
             "rollout": {"progressTimeoutSeconds": 2 * MAX_DURATION_MS // 1000},
         }
@@ -165,7 +165,7 @@ def _declare_member(request: ImportRequest, fold: str) -> dict[str, object]:
     return {"name": name, "model": model, "batchSizes": [1]}
 
 
-def _declare_serving(patch_shape: list[int], logits_shape: list[int], folds: int) -> dict[str, object]:
+def declare_serving(patch_shape: list[int], logits_shape: list[int], folds: int) -> dict[str, object]:
     """Return limits that suit scans, which are large and can take hours on a CPU."""
     serving: dict[str, object] = {
         "timeoutMs": MAX_TIMEOUT_MS,

@@ -155,7 +155,8 @@ def _is_fusion_better(fused: Sequence[Plan], unfused: Sequence[Plan]) -> bool:
     if not fused:
         return False
     if fused[0].problem.objective.goal is Goal.THROUGHPUT:
-        return fused[0].rate >= _MIN_FUSED_RATE * unfused[0].rate
+        unfused_rate = min(unfused[0].rate, unfused[0].problem.combiner_rate or math.inf)
+        return fused[0].rate >= _MIN_FUSED_RATE * unfused_rate
     return rank_by_objective(fused[0]) >= rank_by_objective(unfused[0])
 
 

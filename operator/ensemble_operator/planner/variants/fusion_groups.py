@@ -160,7 +160,8 @@ def _is_feasible(problem: Problem, members: Sequence[PlanMember], groups: Sequen
         has_all_profiles = len(group_bytes) == len(groups)
         if not has_all_profiles or max(group_bytes) > max(device_bytes):
             return False
-    return problem.is_offline or not is_slower_for_single_rows(problem, members, groups)
+    ignores_single_rows = problem.is_offline or problem.combiner_rate is not None
+    return ignores_single_rows or not is_slower_for_single_rows(problem, members, groups)
 
 
 def _list_smallest_points(models: Sequence[PlanMember | Fold], type_: str) -> list[Point]:

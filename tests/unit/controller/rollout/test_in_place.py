@@ -218,6 +218,22 @@ def test_fused_member_becomes_a_shadow_and_returns(cpu, monkeypatch):
         assert bed.updates()[0].current.members["a"].shadow is shadow
 
 
+@pytest.mark.parametrize(("values", "is_in_place"), [(10, True), (2**20, False)], ids=["small", "large"])
+def test_gpu_group_with_large_outputs_is_not_loaded_in_place(values, is_in_place, monkeypatch):
+    def make_fusable(*arguments, make=make_profile):
+        body = make(*arguments)
+        points = [{"batchSize": 1, "seconds": 0.03, "furtherSeconds": 0.03, "memoryMib": 64}]
+        return body | {"spec": body["spec"] | {"architecture": "0" * 16, "points": points}}
+
+    monkeypatch.setitem(globals(), "make_profile", make_fusable)
+    outputs = [{"name": "y", "datatype": "FP32", "shape": [values], "kind": "Regression"}]
+    bed = Bed(spare=1, outputs=outputs, combination={"rule": "Mean"})
+    bed.store(make_profile(NEW))
+    bed.edit(NEW)
+    bed.settle()
+    assert (bed.pod_uids() == bed.first_pods) is is_in_place
+
+
 def test_new_pod_joins_the_revision_with_the_current_settings():
     bed = Bed(spare=1)
     bed.edit(member={"weight": 3.0})
