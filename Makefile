@@ -224,6 +224,9 @@ bench-folds: $(DEV_READY) ## Folds of one model as one, beside the same members 
 bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, on synthetic volumes (ARGS=--gpus or --memory)
 	$(BIN)/python -m benchmarks.workloads.nnunet $(ARGS)
 
+bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of real size, beside another commit: [BASE=a490328a]
+	$(BIN)/python -m benchmarks.workloads.patch_cost $(ARGS)
+
 bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's promise
 	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
