@@ -207,7 +207,9 @@ def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:
 
 def _collect_processes(health: Health) -> Iterator[Metric]:
     roles: dict[int, list[str]] = {}
-    for role, pid in (*health.processes.items(), *((f"{c.member}@{c.device}", c.pid) for c in health.cells)):
+    cells = [(f"{cell.member}@{cell.device}", cell.pid) for cell in health.cells]
+    transform_workers = [(worker.name, worker.pid) for worker in health.transform_workers]
+    for role, pid in (*health.processes.items(), *cells, *transform_workers):
         roles.setdefault(pid, []).append(role)
     memory, cpu = {}, {}
     for pid, names in roles.items():
