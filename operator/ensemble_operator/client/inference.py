@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -18,7 +19,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.client.connection import Connection, connect, run_concurrently
-from ensemble_operator.client.files import FileValue, holds_files, measure_file, name_file, read_file, to_object_array
+from ensemble_operator.client.files import (
+    FileValue,
+    ListedFile,
+    holds_files,
+    measure_file,
+    name_file,
+    read_file,
+    to_object_array,
+)
 from ensemble_operator.client.server import (
     HEADER_LENGTH,
     RETRY_STATUSES,
@@ -365,7 +374,7 @@ class RequestSender:
         asyncio.run(run_concurrently([send_all(finished), self._poll_progress(finished)]))
 
     async def _send_part(self, connection: Connection, part: Rows) -> InferenceResult:
-        request_id = uuid.uuid4().hex if self._are_single_items else None
+        request_id = self._create_request_id(part) if self._are_single_items else None
         if request_id is not None:
             self._running[request_id] = 0.0
         try:
@@ -381,6 +390,15 @@ class RequestSender:
             raise
         finally:
             self._running.pop(request_id or "", None)
+
+    def _create_request_id(self, part: Rows) -> str:
+        """Return a unique ID for one item. It begins with the file's name, since the server's warnings quote it."""
+        unique = uuid.uuid4().hex
+        value = next(iter(self._inputs.values()))[part][0]
+        if not isinstance(value, Path | ListedFile):
+            return unique
+        name = value.name.encode(errors="replace").decode()  # a file name need not be valid UTF-8
+        return f"{name} {unique[:12]}"
 
     def _check_file_sizes(self, part: Rows) -> None:
         """Reject files that the server would, since it closes the connection before such an upload has ended."""

@@ -210,7 +210,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
 def read_progress(server: ServedModel, request_id: str) -> float | None:
     """Return the finished fraction of a running request, or None if this connection's gateway does not know it."""
     try:
-        return float(get_json(server.base, f"/v2/ensemble/progress/{quote(request_id)}")["progress"])
+        return float(get_json(server.base, f"/v2/ensemble/progress/{quote(request_id, safe='')}")["progress"])
     except (ServerRefusedError, ServerUnreachableError, LookupError, TypeError, ValueError):
         return None
 

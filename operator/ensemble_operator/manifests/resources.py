@@ -133,8 +133,7 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     cells, loading = _compute_cell_requests(part, plan, config)
     connections = CONNECTION_BYTES * sum(remote.connections for remote in config.remotes)
     gateways = config.serving.gateway_count
-    held_bodies = _BUFFERED_BODIES + (BUDGET_BODIES if config.transforms else 0)
-    bodies = gateways * held_bodies * config.serving.max_body_mib * MIB
+    bodies = gateways * compute_body_bytes(config.serving.max_body_mib, has_transforms=bool(config.transforms))
     own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + compute_writer_bytes(config.serving)
     transform_millis, transform_bytes = _compute_transform_requests(plan) if part.head else (0, 0)
     # No request arrives before the models are loaded, so loading and requests use the same memory.
@@ -181,12 +180,18 @@ def _compute_cell_requests(part: PodPlan, plan: Plan, config: RuntimeConfig) -> 
     return serving, loading
 
 
+def compute_body_bytes(max_body_mib: int, *, has_transforms: bool) -> int:
+    """Return the memory for the request bodies that one gateway holds outside the arena."""
+    held_bodies = _BUFFERED_BODIES + (BUDGET_BODIES if has_transforms else 0)
+    return held_bodies * max_body_mib * MIB
+
+
 def _compute_transform_requests(plan: Plan) -> tuple[int, int]:
     """Return the millicores and the bytes of a replica's transform workers, which run in its head."""
     transform = plan.transform
     if transform is None:
         return 0, 0
-    return MILLIS * transform.cores, transform.workers * transform.stage.worker_bytes
+    return MILLIS * transform.cores, transform.stage.compute_memory(transform.workers)
 
 
 def compute_spare_bytes(part: PodPlan, plan: Plan) -> int:

@@ -20,6 +20,7 @@ from ensemble_runtime.config.transforms.spec import (
     derive_row_signature,
     derive_signatures,
     format_file_key,
+    get_memory_budget,
     is_batched,
     keeps_outputs,
 )
@@ -114,8 +115,6 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
         request_seconds = overhead * objective.request_rows + min(
             point.seconds * math.ceil(objective.request_rows / point.batch_size) for point in profile.points
         )
-    profiled_bytes = max(point.memory_bytes for point in profile.points)
-    largest_item_bytes = estimate_largest_item_bytes(spec)
     return TransformStage(
         name=format_transform_name(spec),
         seconds=seconds,
@@ -127,11 +126,20 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
         latency_budget=_compute_latency_budget(objective, request_seconds),
         workers=count_transform_workers(transforms, spec.serving),
         has_fixed_workers=spec.serving.transform_workers is not None,
-        worker_bytes=_WORKER_BYTES + max(_MEMORY_HEADROOM * profiled_bytes, profiled_bytes + largest_item_bytes),
+        worker_bytes=_compute_worker_bytes(spec, profile),
         item=facts.item,
         item_bytes=facts.item_bytes,
         files=facts.files,
+        budget_bytes=spec.serving.gateway_count * (get_memory_budget(transforms) or 0),
     )
+
+
+def _compute_worker_bytes(spec: EnsembleSpec, profile: Profile) -> int:
+    """Return the memory of one worker. It includes its items, unless all workers share a budget for them."""
+    profiled_bytes = max(point.memory_bytes for point in profile.points)
+    if get_memory_budget(spec.transforms or ()) is not None:
+        return _WORKER_BYTES + profiled_bytes
+    return _WORKER_BYTES + max(_MEMORY_HEADROOM * profiled_bytes, profiled_bytes + estimate_largest_item_bytes(spec))
 
 
 def estimate_largest_item_bytes(spec: EnsembleSpec) -> int:

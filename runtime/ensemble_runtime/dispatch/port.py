@@ -126,6 +126,8 @@ class RequestOptions:
     """With transforms: the indices of the request signature's outputs that will be read; None: the default ones."""
     computed: tuple[str, ...] = ()
     """With `only`: the other members, whose outputs the lease already holds. All are then combined, for a stack."""
+    request_id: str | None = None
+    """With transforms: the client's ID of the request, for warnings about its items."""
 
 
 class OverloadedError(Exception):

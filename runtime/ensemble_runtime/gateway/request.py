@@ -462,6 +462,7 @@ class InferenceCall:
             request_id = request.id or self.request_id
             if request_id:
                 service.progress.add(self._client, request_id, self)
+                options = replace(options, request_id=request_id)
         self._phase = _RUNNING
         self._pipeline.submit(self._lease, options, on_outcome)
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
-from ensemble_runtime.config.transforms.spec import list_transform_files
+from ensemble_runtime.config.transforms.spec import get_memory_budget, list_transform_files
 from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.storage.cache import fetch
@@ -60,19 +60,23 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     given = None if request.data is None else _read_items(request.data)
     before = read_process_memory()["VmRSS"]
     chain = load_chain(request, files, example_shape=request.item_shape)
+    loaded = read_process_memory()["VmHWM"]
 
     if given is None:
         measurement = _measure_example(chain, len(request.members))
     else:
         measurement = _measure_data(chain, given, len(request.members))
 
+    # A pod requests a memory budget as a whole, so the memory of the items would count twice.
+    has_budget = get_memory_budget(request.transforms) is not None
+    peak = loaded if has_budget else read_process_memory()["VmHWM"]
     unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
     facts = {"item": measurement.item, "itemBytes": measurement.item_bytes, "files": unpinned}
     record = {
         "digest": request.digest,
         "deviceType": TRANSFORM_DEVICE_TYPE,
         "precision": Precision.FP32.value,
-        "memoryBytes": max(0, read_process_memory()["VmHWM"] - before),
+        "memoryBytes": max(0, peak - before),
         "transform": facts | ({} if measurement.rows is None else {"rowsPerItem": measurement.rows}),
     }
     return [

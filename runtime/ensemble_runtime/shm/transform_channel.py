@@ -9,6 +9,9 @@ and the worker writes and reads them only where it is told to::
 
 The worker ends each task with exactly one `Finished`, `Failed` or `Dropped`. Items and results travel on the socket,
 and rows never do. Messages are pickled, because both ends are children of one supervisor, and the socket has no name.
+
+With a memory budget, an `Estimate` comes first. It is a task of its own, which ends with `Estimated` in place of
+`Finished`, and the item may then start in another worker.
 """
 
 from __future__ import annotations
@@ -33,6 +36,21 @@ _IN_BAND_BYTES = 2**16
 """Larger arrays are sent from their own memory, and not copied into the pickle."""
 
 
+class Estimate(NamedTuple):
+    """Estimate the peak memory of an item, and do not keep the item."""
+
+    task: int
+    inputs: Tensors
+    wanted: frozenset[str]
+
+
+class Estimated(NamedTuple):
+    """The end of an `Estimate` whose item fits the whole budget."""
+
+    task: int
+    memory_bytes: int
+
+
 class Start(NamedTuple):
     """Begin a task."""
 
@@ -41,6 +59,8 @@ class Start(NamedTuple):
     wanted: frozenset[str]
     max_rows: int
     """The most rows in one offer, or for batched transforms in one batch."""
+    request_id: str | None = None
+    """It names the item in warnings."""
 
 
 class Offer(NamedTuple):
@@ -114,8 +134,8 @@ class Dropped(NamedTuple):
     task: int
 
 
-Command = Start | Fill | Merge | Drop
-Reply = Offer | Filled | Merged | Finished | Failed | Dropped
+Command = Estimate | Start | Fill | Merge | Drop
+Reply = Estimated | Offer | Filled | Merged | Finished | Failed | Dropped
 
 
 def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:

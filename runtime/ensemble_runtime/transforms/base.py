@@ -135,6 +135,17 @@ class Transform(ABC, Generic[OptionsT]):
             InvalidItemError: The item is invalid. A `ValueError` from here or from `Split.parts` counts as one too.
         """
 
+    def estimate_memory(self, item: Tensors, wanted: frozenset[str]) -> int:
+        """Return the peak bytes of an item in this and the later transforms, quickly and without decoding it.
+
+        It is called before `split`, and only if the options have `memory_budget_bytes`.
+
+        Raises:
+            ItemTooLargeError: The item needs more than the whole budget. The message states the remedy.
+            InvalidItemError: See `split`.
+        """
+        raise NotImplementedError
+
     def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
         """Return the names of the outputs that `Split.add` needs, if the item's result must have those in `wanted`."""
         parts = self.context.parts

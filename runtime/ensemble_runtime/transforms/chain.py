@@ -14,6 +14,7 @@ import numpy as np
 from ensemble_runtime.transforms.base import (
     WAIT,
     BatchTransform,
+    ItemTooLargeError,
     MemberPart,
     Part,
     Split,
@@ -96,6 +97,17 @@ class Chain:
         self._batch_transforms = [transform for transform in transforms if isinstance(transform, BatchTransform)]
         self.is_batched = len(self._batch_transforms) == len(transforms)
         """Whether `preprocess` and `postprocess` may be used."""
+
+    def estimate_memory(self, item: Tensors, wanted: frozenset[str]) -> int:
+        """Return the peak bytes of an item, which are within the first transform's memory budget."""
+        transform = self.transforms[0]
+        with convert_errors(_name(transform), is_reading_item=True):
+            needed = int(transform.estimate_memory(item, wanted))
+        budget = transform.options.memory_budget_bytes
+        # The transform should have raised an error with its own remedy. This item would wait forever.
+        if needed > budget:
+            raise ItemTooLargeError(f"the item needs {needed:,} bytes, expected at most {budget:,}; send a smaller one")
+        return needed
 
     def start(self, item: Tensors, wanted: Collection[str] | None = None) -> ItemRun:
         """Split an item. `wanted` names the outputs of its result; by default those without `on_request`."""
@@ -265,6 +277,13 @@ class ItemRun:
             node.state = _State.OPEN
             self._open.append(node)
             return
+        self._finish(node)
+        # The result is freed by now, unless the parent has kept it. It may be as large as all else that the item needs.
+        if node.origin is not None:
+            self._settle(node.origin.node)
+
+    def _finish(self, node: _Node) -> None:
+        """Add the result of a node to its parent, or make it the item's result."""
         transform = self._chain.transforms[node.depth]
         with convert_errors(_name(transform)):
             result = node.split.finish()
@@ -276,7 +295,10 @@ class ItemRun:
             return
         skipped = 1 - node.issued / max(1, node.split.count)
         self.progress = min(1.0, self.progress + node.share * max(0.0, skipped))
-        self._add_outputs(node.origin, result)
+        parent = node.origin.node
+        with convert_errors(_name(self._chain.transforms[parent.depth])):
+            parent.split.add(node.origin.index, result)
+        parent.added += 1
 
 
 def count_rows(batch: Tensors) -> int:

@@ -248,7 +248,7 @@ def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> tu
     size += download_bytes
     if transform is not None:
         millis += MILLIS * transform.cores
-        size += transform.count_workers(transform.cores) * transform.worker_bytes
+        size += transform.compute_memory(transform.count_workers(transform.cores))
     others = serving.gateway_count - 1
     return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 

@@ -55,7 +55,7 @@ def _describe_host_needs(request: DeviceRequest) -> str:
     notes = []
     transform = request.problem.transform
     if transform is not None:
-        size = _format_gib(transform.count_workers(transform.cores) * transform.worker_bytes)
+        size = _format_gib(transform.compute_memory(transform.count_workers(transform.cores)))
         notes.append(f"its transforms also need {size} of host memory and {transform.cores} CPU")
     if request.host.gpu_exclusive_millis:
         notes.append(_HOST_CPU_NOTE)

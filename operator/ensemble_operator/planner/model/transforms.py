@@ -47,6 +47,12 @@ class TransformStage:
     item_bytes: int = 0
     files: tuple[tuple[str, str], ...] = ()
     """The key and the digest of each file that the manifest does not pin."""
+    budget_bytes: int = 0
+    """The memory that the items in all workers share, if they are admitted by their memory."""
+
+    def compute_memory(self, workers: int) -> int:
+        """Return the bytes that so many workers need, with their items."""
+        return workers * self.worker_bytes + self.budget_bytes
 
     def count_workers(self, busy_cores: float) -> int:
         """Return the number of workers that can keep so many cores busy."""
@@ -109,7 +115,7 @@ class TransformPlan:
             "cores": self.cores,
             "sharedCores": self.shared_cores,
             "workers": self.workers,
-            "memoryBytes": self.workers * self.stage.worker_bytes,
+            "memoryBytes": self.stage.compute_memory(self.workers),
             "memberRate": self.member_rate,
         }
         return {name: value for name, value in figures.items() if value is not None}

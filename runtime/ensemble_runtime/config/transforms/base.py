@@ -93,6 +93,15 @@ class TransformOptions(Schema):
         return 0
 
     @property
+    def memory_budget_bytes(self) -> int | None:
+        """The memory that all items in progress in a gateway's workers share, if items are admitted by their memory.
+
+        Only the first transform's budget counts, and it must not be batched. It then implements
+        `Transform.estimate_memory`, and a pod requests the budget in place of any `estimate_item_bytes`.
+        """
+        return None
+
+    @property
     def is_batched(self) -> bool:
         """Whether the implementation is a `BatchTransform`."""
         return False

@@ -130,6 +130,11 @@ def collects_requests(transforms: Sequence[TransformSpec]) -> bool:
     return is_batched(transforms) and any(transform.parse_options().has_expensive_calls for transform in transforms)
 
 
+def get_memory_budget(transforms: Sequence[TransformSpec]) -> int | None:
+    """Return the bytes that the items of one gateway share, or None if they are not admitted by their memory."""
+    return transforms[0].parse_options().memory_budget_bytes if transforms else None
+
+
 def keeps_outputs(ensemble: Transformable) -> bool:
     """Return whether each item is one row, whose combined outputs are its result."""
     steps = zip(ensemble.transforms or (), derive_signatures(ensemble)[1:], strict=True)

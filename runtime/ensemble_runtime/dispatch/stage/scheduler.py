@@ -14,8 +14,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.config.transforms.spec import collects_requests, is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import collects_requests, get_memory_budget, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
 from ensemble_runtime.dispatch.stage.chunks import (
     copy_result,
     derive_row_options,
@@ -32,6 +33,8 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_channel import (
     Drop,
+    Estimate,
+    Estimated,
     Failed,
     Fill,
     Filled,
@@ -78,6 +81,8 @@ class StageScheduler:
         self._window = RowWindow(config, max_rows)
         self._max_offer_rows = max_rows if self._is_batched else self._window.chunk_rows
         self._queue = TaskQueue(is_batched=self._is_batched)
+        budget_bytes = get_memory_budget(config.transforms or ())
+        self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
         self._collector = RequestCollector() if collects_requests(config.transforms or ()) else None
         self._collection_timer: asyncio.TimerHandle | None = None
         self._workers: list[WorkerConnection] = []
@@ -106,11 +111,14 @@ class StageScheduler:
         job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
         for item, inputs in enumerate(lease.list_task_inputs()):
             job.tasks.append(Task(next(self._numbers), job, item, inputs))
-        job.unstarted.extend(job.tasks)
         timeout = options.timeout or pipeline.config.serving.timeout_ms / 1000
         job.timer = self._loop.call_later(max(0.0, timeout - options.age), self._expire, job)
         self.jobs[lease] = job
-        self._queue.add(job)
+        if self._admission is None:
+            job.unstarted.extend(job.tasks)
+            self._queue.add(job)
+        else:
+            self._admission.add_tasks(job.tasks)
         self._request_step()
 
     def cancel(self, lease: ItemLease) -> None:
@@ -156,7 +164,11 @@ class StageScheduler:
         task.state = TaskState.SPLITTING
         worker.tasks[task.number] = task
         self._worker_of[task] = worker
-        worker.send(Start(task.number, task.inputs, task.job.wanted, self._max_offer_rows))
+        job = task.job
+        if self._admission is not None and task.memory_bytes is None:
+            worker.send(Estimate(task.number, task.inputs, job.wanted))
+        else:
+            worker.send(Start(task.number, task.inputs, job.wanted, self._max_offer_rows, job.options.request_id))
 
     def _finish_task(self, task: Task, result: TaskResult) -> None:
         job = task.job
@@ -215,6 +227,8 @@ class StageScheduler:
     def _step(self) -> None:
         """Lease rows for offers, start tasks, and send the commands of this iteration of the event loop."""
         self._is_step_due = False
+        if self._admission is not None:
+            self._admit_tasks(self._admission)
         try:
             self._accept_offers()
         except OverloadedError:
@@ -226,6 +240,13 @@ class StageScheduler:
             self._start_queued_tasks()
         for worker in self._workers:
             worker.flush()
+
+    def _admit_tasks(self, admission: MemoryAdmission) -> None:
+        for task, worker in admission.assign_estimates(self._workers):
+            self._start_task(task, worker)
+        for task in admission.admit_tasks(self._worker_of):
+            task.job.unstarted.append(task)
+            self._queue.add(task.job)
 
     def _start_queued_tasks(self) -> None:
         if self._wait_for_larger_batch():
@@ -339,6 +360,8 @@ class StageScheduler:
         if task.state is TaskState.ENDED:
             return
         match reply:
+            case Estimated() if self._admission is not None:
+                self._admission.record_estimate(task, reply.memory_bytes)
             case Offer():
                 task.state = TaskState.STREAMING
                 task.expected_rows = reply.expected_rows

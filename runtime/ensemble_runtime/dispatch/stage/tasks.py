@@ -61,7 +61,7 @@ class TaskState(Enum):
     """The progress of a task."""
 
     QUEUED = auto()
-    """It waits for a worker."""
+    """It waits for a worker, or for memory."""
     SPLITTING = auto()
     """A worker has it, and has offered no row yet."""
     STREAMING = auto()
@@ -82,6 +82,8 @@ class Task:
     state: TaskState = TaskState.QUEUED
     has_crashed: bool = False
     """Whether a worker died while it had this task. The task is then retried alone."""
+    memory_bytes: int | None = None
+    """With a memory budget: a worker's estimate of its peak memory, once there is one."""
     expected_rows: int = 1
     progress: float = 0.0
     chunks: deque[Chunk] = field(default_factory=deque)

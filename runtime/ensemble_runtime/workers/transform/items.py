@@ -6,12 +6,16 @@ import threading
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 
+from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.shm.transform_channel import (
     Command,
     Drop,
     Dropped,
+    Estimate,
+    Estimated,
     Fill,
     Filled,
     Finished,
@@ -23,6 +27,7 @@ from ensemble_runtime.shm.transform_channel import (
 )
 from ensemble_runtime.transforms.base import TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, ItemRun, Origin, Row
+from ensemble_runtime.transforms.item_warnings import attribute_warnings
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _MAX_THREADS = 8
@@ -48,6 +53,7 @@ class ItemRunner:
         self._chain = chain
         self._session = session
         self._keeps_outputs = keeps_outputs
+        self._has_memory_budget = chain.transforms[0].options.memory_budget_bytes is not None
         self._tasks: dict[int, _Task] = {}
         self._lock = threading.Lock()
         self._threads = ThreadPoolExecutor(_MAX_THREADS, "transform")
@@ -56,7 +62,7 @@ class ItemRunner:
         """Queue commands for their tasks."""
         with self._lock:
             for command in commands:
-                if isinstance(command, Start):
+                if isinstance(command, Estimate | Start):
                     self._tasks[command.task] = _Task(command.task)
                 task = self._tasks.get(command.task)
                 if task is None:  # it has ended, and the gateway does not know yet
@@ -82,6 +88,8 @@ class ItemRunner:
             if last_reply is not None:
                 with self._lock:
                     del self._tasks[task.number]
+                if self._has_memory_budget and not isinstance(last_reply, Estimated):
+                    _release_memory(task)
                 self._session.send(last_reply)
                 return
 
@@ -90,10 +98,13 @@ class ItemRunner:
         match command:
             case Drop():
                 return Dropped(task.number)
+            case Estimate():
+                return Estimated(task.number, self._chain.estimate_memory(command.inputs, command.wanted))
             case Start():
                 self._session.count_items(1)
                 task.max_rows = command.max_rows
-                task.run = self._chain.start(command.inputs, command.wanted)
+                with attribute_warnings(command.request_id):
+                    task.run = self._chain.start(command.inputs, command.wanted)
             case Fill():
                 self._fill(task, command)
                 if self._keeps_outputs:
@@ -135,3 +146,12 @@ class ItemRunner:
             member, shapes = task.offered[0].batch_key
             self._session.send(Offer(task.number, len(task.offered), shapes, member, run.expected_rows))
         return None if run.result is None else Finished(task.number, run.result)
+
+
+def _release_memory(task: _Task) -> None:
+    """Return the memory of a task to the kernel, before the gateway gives it to an item in another worker."""
+    task.offered.clear()
+    task.in_flight.clear()
+    with suppress(AttributeError):  # the task has failed before it had a run
+        del task.run
+    trim_heap()
