@@ -39,6 +39,14 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.outputs.literalValues": 5,
     "transforms.options.channelOrder": 5,
     "transforms.options.resize.interpolation=OpenCVLinear": 5,
+    "transforms.options.totalScanMemoryMib": 5,
+    "transforms.options.channelsInOneFile": 5,
+    "transforms.options.fileEnding=.nrrd": 5,
+    "transforms.options.fileEnding=.mha": 5,
+    "transforms.options.fileEnding=.gipl": 5,
+    "transforms.options.fileEnding=.png": 5,
+    "transforms.options.fileEnding=.bmp": 5,
+    "transforms.options.fileEnding=.tif": 5,
 }
 """The first release whose runtime accepts a field of the spec, or values that match a pattern."""
 

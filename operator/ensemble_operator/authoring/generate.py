@@ -203,7 +203,7 @@ def generate_manifest(
 
     with import_ensembles(arguments, folder, hints, options) as imports:
         if hints.model is not None and imports.ensemble is None:
-            raise ManifestError("--model: selects a model of an AutoGluon predictor, and got none; remove it")
+            raise ManifestError("--model: applies to an AutoGluon predictor or an nnU-Net folder; remove it")
         if imports.sources:
             name = name or _name_imported_ensemble(imports.sources)
         if imports.ensemble is None:

@@ -242,7 +242,12 @@ def init(
         typer.Option("--allow-pickle", help="Load joblib and pickle files, which can run code, and set `allowPickle`."),
     ] = False,
     model: Annotated[
-        str | None, typer.Option(metavar="NAME", help="For an AutoGluon predictor: the model. Default: the best.")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="For an AutoGluon predictor: the model. Default: the best. For nnU-Net: the folds' checkpoint, such "
+            "as checkpoint_best.pth.",
+        ),
     ] = None,
     training_env: TrainingEnvOption = False,
 ) -> None:

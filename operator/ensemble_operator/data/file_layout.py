@@ -63,3 +63,5 @@ class FileLayout:
     """The ending of a result file by its media type, if it is not the usual one."""
     decode_mask: Callable[[bytes], Mask] | None = None
     """Reads a result file for `verify --expected`, if it is a mask. It raises `ValueError` for an invalid one."""
+    input_suffixes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """Those of `suffixes` that an ensemble accepts, by the first media type of its input. Default: all of them."""

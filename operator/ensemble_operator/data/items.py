@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mimetypes
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from io import BytesIO
 from pathlib import Path
@@ -43,7 +43,9 @@ def find_layout(server: ServedModel) -> FileLayout:
     """Return the conventions of the transform that receives the files."""
     has_images = all(kind.startswith("image/") for tensor in server.inputs for kind in tensor.media_types)
     default = FileLayout(suffixes=()) if has_images else FileLayout()
-    return find_hook("layout", server.transforms[:1]) or default
+    layout = find_hook("layout", server.transforms[:1]) or default
+    media_type = next((kind for tensor in server.inputs for kind in tensor.media_types), "")
+    return replace(layout, suffixes=layout.input_suffixes.get(media_type, layout.suffixes))
 
 
 def list_items(

@@ -32,7 +32,7 @@ def test_example_is_profiled_and_served(
     (exported,) = tmp_path.glob("*-members")
     shutil.copytree(exported, machines.models.folder, dirs_exist_ok=True)
     spec = yaml.safe_load(manifest.read_text().replace(f"file://./{exported.name}", cluster.models))["spec"]
-    spec["transforms"][0]["options"] = {"maxVoxels": 2**20, "scanMemoryMib": 256}
+    spec["transforms"][0]["options"] = {"totalScanMemoryMib": 256}
 
     image = images.with_extra("nnunet")
     machines.nodes["node-2"].load(images.provide_derived(image))

@@ -76,3 +76,11 @@ def post_scan(url: str, content: bytes, query: str = "") -> tuple[int, bytes]:
     except urllib.error.HTTPError as error:
         with error:
             return error.code, error.read()
+
+
+def run_checks(file: Path) -> None:
+    """Run the functions `check_*` of a file that imports nnU-Net as tests, and require that they pass."""
+    command = [provide_nnunet() / "python", "-m", "pytest", "--quiet", "--noconftest", "-p", "no:cacheprovider", file]
+    command += ["--override-ini", "python_functions=check_*"]
+    done = subprocess.run(command, env=os.environ | ONE_THREAD, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

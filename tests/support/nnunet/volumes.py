@@ -9,25 +9,27 @@ from dataclasses import dataclass
 
 import numpy as np
 
+Spacing = float | Sequence[float]
+"""For all axes, or in the order z, y, x."""
 HEADER_BYTES = 352
 _DATATYPES = {2: "u1", 4: "i2", 16: "f4", 64: "f8", 512: "u2"}
 
 
-def encode_header(size: Sequence[int], dtype: str = "i2", spacing: float = 1.0, order: str = "<") -> bytes:
+def encode_header(size: Sequence[int], dtype: str = "i2", spacing: Spacing = 1.0, order: str = "<") -> bytes:
     """Return the header for voxels along x, y, z and any further axes."""
     header = bytearray(HEADER_BYTES)
     code = next(code for code, name in _DATATYPES.items() if name == dtype)
     struct.pack_into(f"{order}i", header, 0, 348)
     struct.pack_into(f"{order}8h", header, 40, len(size), *size, *[1] * (7 - len(size)))
     struct.pack_into(f"{order}2h", header, 70, code, 8 * np.dtype(dtype).itemsize)
-    struct.pack_into(f"{order}8f", header, 76, 1, *[spacing] * 3, 1, 1, 1, 1)
+    struct.pack_into(f"{order}8f", header, 76, 1, *np.broadcast_to(spacing, 3)[::-1], 1, 1, 1, 1)
     struct.pack_into(f"{order}f", header, 108, HEADER_BYTES)
     struct.pack_into(f"{order}h", header, 252, 1)  # the quaternion, which is zero, gives the orientation
     header[344:348] = b"n+1\0"
     return bytes(header)
 
 
-def encode_volume(voxels: np.ndarray, spacing: float = 1.0) -> bytes:
+def encode_volume(voxels: np.ndarray, spacing: Spacing = 1.0) -> bytes:
     """Return a `.nii.gz` file for voxels in the order z, y, x."""
     header = encode_header(voxels.shape[::-1], voxels.dtype.str[1:], spacing)
     return gzip.compress(header + voxels.tobytes(), compresslevel=1)

@@ -101,7 +101,8 @@ def evaluate_scans(
     plans = fetch_plans(full.ensemble.spec)
     cases = list_items([str(data)], describe_model(full.ensemble.metadata.name, full.ensemble.spec), DataOptions())
     assert cases is not None
-    truth = None if labels is None else find_labels(labels, (case.name for case in cases))
+    ending = get_file_ending(full.ensemble.spec)
+    truth = None if labels is None else find_labels(labels, (case.name for case in cases), ending)
 
     with tempfile.TemporaryDirectory(prefix="masks-") as scratch:
         runner = _Runner(cases, profiles, Path(scratch))

@@ -1,24 +1,22 @@
-"""Groups NIfTI files into cases by nnU-Net's file names: `CASE_0000.nii.gz` is the first channel of `CASE`."""
+"""Groups files into cases by nnU-Net's file names: `CASE_0000.nii.gz` is the first channel of `CASE`."""
 
 from __future__ import annotations
 
-import gzip
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-
-import numpy as np
 
 from ensemble_operator.data.file_layout import FileLayout, Item, Mask
 from ensemble_operator.data.listing import DataFile
 from ensemble_operator.messages import format_names
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.integrations.nnunet.nifti import check_nifti, is_compressed
-from ensemble_runtime.integrations.nnunet.options import MAX_VOXELS
+from ensemble_runtime.integrations.nnunet.formats import FORMATS, list_input_endings
+from ensemble_runtime.integrations.nnunet.masks import decode_mask_file
 from ensemble_runtime.integrations.nnunet.schema import FILE_ENDINGS
 from ensemble_runtime.util.installation import suggest_packages
 
-_FILE_NAME = re.compile(r"(?P<case>.+?)(_(?P<channel>\d{4}))?\.nii(\.gz)?", re.IGNORECASE | re.DOTALL)
+_ENDINGS = "|".join(map(re.escape, FILE_ENDINGS))
+_FILE_NAME = re.compile(rf"(?P<case>.+?)(_(?P<channel>\d{{4}}))?({_ENDINGS})", re.IGNORECASE | re.DOTALL)
 
 
 def group_cases(files: Sequence[DataFile], channels: int) -> list[Item]:
@@ -50,36 +48,32 @@ def group_cases(files: Sequence[DataFile], channels: int) -> list[Item]:
 
 
 def decode_mask(content: bytes) -> Mask:
-    """Read the content of a NIfTI file; see `FileLayout.decode_mask`."""
-    header = check_nifti(content, MAX_VOXELS)
+    """Read the content of a file; see `FileLayout.decode_mask`."""
     try:
-        import nibabel
-    except ImportError:
-        raise DataError(f"--expected: reading NIfTI files requires nibabel; {suggest_packages('nibabel')}") from None
-    try:
-        image = nibabel.Nifti1Image.from_bytes(gzip.decompress(content) if is_compressed(content) else content)
-    except nibabel.spatialimages.HeaderDataError as error:
-        raise ValueError(str(error)) from error
-    return Mask(np.asarray(image.dataobj).reshape(header.size), image.affine)
+        return Mask(*decode_mask_file(content))
+    except ImportError as error:
+        package = "pillow" if error.name == "PIL" else str(error.name)
+        raise DataError(f"--expected: reading these masks requires {package}; {suggest_packages(package)}") from None
 
 
 SCAN_LAYOUT = FileLayout(
     suffixes=FILE_ENDINGS,
     group=group_cases,
-    result_suffixes={"application/gzip": ".nii.gz", "application/octet-stream": ".nii", "application/zip": ".npz"},
+    result_suffixes={"application/zip": ".npz"} | {FORMATS[ending].media_type: ending for ending in FORMATS},
     decode_mask=decode_mask,
+    input_suffixes={FORMATS[ending].media_type: list_input_endings(ending) for ending in FORMATS},
 )
 
 
-def find_labels(folder: Path, cases: Iterable[str]) -> dict[str, Path]:
-    """Return the mask of each case, which is named `CASE.nii.gz` or `CASE.nii`.
+def find_labels(folder: Path, cases: Iterable[str], file_ending: str = ".nii.gz") -> dict[str, Path]:
+    """Return the mask of each case, which is named like `CASE.nii.gz` and has the format of the scans.
 
     Raises:
         DataError: A case has none.
     """
     masks = {}
     for case in cases:
-        candidates = [folder / f"{case}{ending}" for ending in FILE_ENDINGS]
+        candidates = [folder / f"{case}{ending}" for ending in list_input_endings(file_ending)]
         found = [path for path in candidates if path.is_file()]
         if not found:
             raise DataError(f"--labels: {candidates[0]} is missing; expected a folder with a mask for each case")

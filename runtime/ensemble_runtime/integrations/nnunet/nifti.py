@@ -11,6 +11,8 @@ import io
 import math
 import struct
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -49,20 +51,21 @@ def is_compressed(content: bytes | memoryview) -> bool:
     return content[:2] == b"\x1f\x8b"
 
 
+def check_nifti_header(content: bytes, max_voxels: int) -> NiftiHeader:
+    """Like `check_nifti`, but read only the header."""
+    with _explain_stream_errors():
+        return _parse_header(_open_stream(content).read(_HEADER_BYTES), max_voxels)
+
+
 def check_nifti(content: bytes, max_voxels: int) -> NiftiHeader:
     """Return the header of a `.nii` or `.nii.gz` file that has all its voxels. It needs constant memory.
 
     Raises:
         InvalidNiftiError: The file is of another format, truncated or damaged, has several channels, or is too large.
     """
-    stream = _open_stream(content)
-    try:
-        header = _parse_header(stream.read(_HEADER_BYTES), max_voxels)
-        length = _HEADER_BYTES + _count_bytes(stream, header.total_bytes + _MAX_EXTRA_BYTES)
-    except EOFError as error:
-        raise InvalidNiftiError("the file is truncated; copy or send it again") from error
-    except (gzip.BadGzipFile, zlib.error) as error:
-        raise InvalidNiftiError(f"the file is damaged ({error}); copy or send it again") from error
+    header = check_nifti_header(content, max_voxels)
+    with _explain_stream_errors():
+        length = _count_bytes(_open_stream(content), header.total_bytes + _MAX_EXTRA_BYTES)
 
     if length < header.total_bytes:
         raise InvalidNiftiError(
@@ -94,6 +97,16 @@ def has_finite_voxels(content: bytes, header: NiftiHeader) -> bool:
 def format_size(size: tuple[int, ...]) -> str:
     """Format a size as `512 x 512 x 300`."""
     return " x ".join(map(str, size))
+
+
+@contextmanager
+def _explain_stream_errors() -> Iterator[None]:
+    try:
+        yield
+    except EOFError as error:
+        raise InvalidNiftiError("the file is truncated; copy or send it again") from error
+    except (gzip.BadGzipFile, zlib.error) as error:
+        raise InvalidNiftiError(f"the file is damaged ({error}); copy or send it again") from error
 
 
 def _open_stream(content: bytes) -> BinaryIO | gzip.GzipFile:

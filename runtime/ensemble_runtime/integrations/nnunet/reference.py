@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import nibabel
 import numpy as np
 import torch
 from nnunetv2.evaluation.evaluate_predictions import compute_metrics
@@ -19,8 +18,8 @@ from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare.tolerances import AFFINE_MILLIMETRES
 from ensemble_runtime.errors import DataError, ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.integrations.nnunet.nifti import InvalidNiftiError, check_nifti, format_size
-from ensemble_runtime.integrations.nnunet.options import MAX_VOXELS
+from ensemble_runtime.integrations.nnunet.masks import decode_mask_file
+from ensemble_runtime.integrations.nnunet.nifti import format_size
 from ensemble_runtime.integrations.nnunet.schema import (
     MaskComparison,
     MaskComparisonRequest,
@@ -106,19 +105,20 @@ def compare_masks(request: MaskComparisonRequest) -> Iterator[MaskComparison]:
 
 def _compare_pair(model: NnUNetModel, reference: Path, mask: Path) -> MaskComparison:
     try:
-        check_nifti(reference.read_bytes(), MAX_VOXELS)
-    except (InvalidNiftiError, OSError) as error:
+        expected, expected_affine = decode_mask_file(reference.read_bytes())
+    except (ValueError, OSError) as error:
         raise DataError(f"{reference}: {error}") from error
-    expected = nibabel.load(reference)
-    found = nibabel.load(mask)
+    found, found_affine = decode_mask_file(mask.read_bytes())
     if expected.shape != found.shape:
         raise DataError(f"{reference}: got {format_size(expected.shape)} voxels, expected {format_size(found.shape)}")
 
-    differing = np.count_nonzero(np.asarray(expected.dataobj) != np.asarray(found.dataobj))
+    has_equal_geometry = True
+    if expected_affine is not None and found_affine is not None:
+        has_equal_geometry = bool(np.allclose(expected_affine, found_affine, rtol=0, atol=AFFINE_MILLIMETRES))
     return MaskComparison(
-        voxels=math.prod(found.shape),
-        differing_voxels=int(differing),
-        has_equal_geometry=bool(np.allclose(expected.affine, found.affine, rtol=0, atol=AFFINE_MILLIMETRES)),
+        voxels=found.size,
+        differing_voxels=int(np.count_nonzero(expected != found)),
+        has_equal_geometry=has_equal_geometry,
         dice=_compute_dice(model, reference, mask),
     )
 

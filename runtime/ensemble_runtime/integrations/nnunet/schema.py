@@ -11,6 +11,7 @@ from pydantic import Field, ValidationError
 from ensemble_runtime.commands.base import Command
 from ensemble_runtime.config.base import Schema, format_path
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.integrations.nnunet.formats import FORMATS, READER_ENDINGS
 
 MODEL_FILE = "nnunet.json"
 PATCH = "patch"
@@ -18,13 +19,12 @@ LOGITS = "logits"
 MASK = "mask"
 PROBABILITIES = "probabilities"
 UNCERTAINTY = "uncertainty"
-FILE_ENDINGS = (".nii.gz", ".nii")
+FILE_ENDINGS = tuple(FORMATS)
 
 _MAX_FILE_BYTES = 2**24
 _RESAMPLERS = ("resample_data_or_seg_to_shape", "resample_torch_fornnunet", "no_resampling_hack")
 _SUPPORTED = {
-    "file_ending": FILE_ENDINGS,
-    "image_reader_writer": ("SimpleITKIO", "SimpleITKIOWithReorient", "NibabelIO", "NibabelIOWithReorient"),
+    "image_reader_writer": tuple(READER_ENDINGS),
     "label_manager": ("LabelManager",),
     "preprocessor_name": ("DefaultPreprocessor",),
     "resampling_fn_data": _RESAMPLERS,
@@ -60,6 +60,11 @@ class NnUNetModel(Schema):
         return str(self.dataset["file_ending"])
 
     @property
+    def reader(self) -> str:
+        """The name of nnU-Net's class that reads the images and writes the masks."""
+        return str(self.plans["image_reader_writer"])
+
+    @property
     def channel_names(self) -> list[str]:
         """The name of each channel, in order."""
         names = self.dataset.get("modality") or self.dataset["channel_names"]
@@ -87,6 +92,7 @@ class NnUNetModel(Schema):
             previous_stage = self.resolve_configuration().get("previous_stage")
             names = list(self._list_named_code())
             channels = self.channel_names
+            file_ending = self.file_ending
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ModelInvalidError(
                 f"plans.json or dataset.json lacks {error}, or has an invalid value; expected the files of nnU-Net v2"
@@ -101,11 +107,19 @@ class NnUNetModel(Schema):
         for field, name in names:
             if name not in _SUPPORTED[field]:
                 raise ModelInvalidError(f"{field}: {name} is not supported; expected {' or '.join(_SUPPORTED[field])}")
+        self.require_readable("file_ending", file_ending)
+
+    def require_readable(self, field: str, file_ending: str) -> None:
+        """Raise `ModelInvalidError` unless the model's reader has this single-file format."""
+        endings = READER_ENDINGS[self.reader]
+        if file_ending not in endings:
+            raise ModelInvalidError(
+                f"{field}: {file_ending} is not supported with {self.reader}; expected {' or '.join(endings)}"
+            )
 
     def _list_named_code(self) -> Iterator[tuple[str, str]]:
         """Yield each field that selects a class or a function of nnU-Net, with its value."""
         settings = self.resolve_configuration()
-        yield "file_ending", self.file_ending
         yield "image_reader_writer", self.plans["image_reader_writer"]
         yield "label_manager", self.plans.get("label_manager", "LabelManager")
         for field in ("preprocessor_name", "resampling_fn_data", "resampling_fn_seg", "resampling_fn_probabilities"):

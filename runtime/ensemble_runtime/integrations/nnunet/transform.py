@@ -1,39 +1,39 @@
 """Turns a scan into the input of nnU-Net's networks, and their logits into a mask.
 
-nnU-Net's own code reads, crops, normalizes, resamples and writes. It works on files, so they pass through a temporary
-folder.
+nnU-Net's own code reads, crops, normalizes, resamples and writes. `memory` counts the arrays that are alive in each
+step, so keep it in line with the lifetimes here.
 """
 
 from __future__ import annotations
 
 import io
 import math
-import tempfile
-from pathlib import Path
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import numpy as np
 import torch
 from nnunetv2.inference.export_prediction import convert_predicted_logits_to_segmentation_with_correct_shape
 from nnunetv2.postprocessing.remove_connected_components import remove_all_but_largest_component_from_segmentation
-from nnunetv2.preprocessing.resampling.default_resampling import compute_new_shape
+from nnunetv2.preprocessing.resampling.default_resampling import compute_new_shape, determine_do_sep_z_and_axis
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 from scipy.special import entr
 
+from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.integrations.nnunet.nifti import (
-    InvalidNiftiError,
-    check_nifti,
-    format_size,
-    has_finite_voxels,
-    is_compressed,
-)
+from ensemble_runtime.integrations.nnunet.formats import NIFTI_ENDINGS
+from ensemble_runtime.integrations.nnunet.labels import ChunkedLabelManager
+from ensemble_runtime.integrations.nnunet.memory import NetworkSize, ScanSize, estimate_scan_bytes
+from ensemble_runtime.integrations.nnunet.nifti import format_size
 from ensemble_runtime.integrations.nnunet.options import PLANS, NnUNetOptions
+from ensemble_runtime.integrations.nnunet.scan_files import NOT_FINITE, Properties, ScanFiles
 from ensemble_runtime.integrations.nnunet.schema import MASK, PROBABILITIES, UNCERTAINTY, read_model
 from ensemble_runtime.transforms.base import (
     Array,
     InvalidItemError,
-    PostprocessedPart,
+    ItemTooLargeError,
+    OnePart,
     Split,
     Tensors,
     Transform,
@@ -41,14 +41,14 @@ from ensemble_runtime.transforms.base import (
     TransformError,
 )
 
-Properties = dict[str, Any]
-"""nnU-Net's record of a scan: its geometry, and how it was cropped and resampled."""
+T = TypeVar("T")
 
 _MAX_FP16 = float(np.finfo(np.float16).max)
+_MIB = 2**20
 
 
 class NnUNet(Transform[NnUNetOptions]):
-    """An item has one NIfTI file for each channel. Its only part is the preprocessed volume."""
+    """An item has one file for each channel, or one color image. Its only part is the preprocessed volume."""
 
     def __init__(self, options: NnUNetOptions, context: TransformContext) -> None:
         super().__init__(options, context)
@@ -58,7 +58,8 @@ class NnUNet(Transform[NnUNetOptions]):
         self._configuration = self._plans.get_configuration(self._model.configuration)
         self._labels = self._plans.get_label_manager(self._model.dataset)
         self._preprocessor = self._configuration.preprocessor_class(verbose=False)
-        self._reader = self._plans.image_reader_writer_class()
+        self._model.require_readable("fileEnding", options.file_ending)
+        self._files = ScanFiles(self._plans.image_reader_writer_class(), options, len(self._model.channel_names))
 
         (self._volume,) = context.parts.inputs
         (self._logits,) = context.parts.outputs
@@ -69,82 +70,89 @@ class NnUNet(Transform[NnUNetOptions]):
                 f"the members have {found[0]} input and {found[1]} output channels, but the plans are for "
                 f"{expected[0]} and {expected[1]}; use the files of one result folder"
             )
+        self._network_size = NetworkSize(*expected, math.prod(self._configuration.patch_size))
+
+    def estimate_memory(self, item: Tensors, wanted: frozenset[str]) -> int:
+        """See `Transform.estimate_memory`."""
+        header = self._files.read_header(item)
+        size = self._transpose(header.size)
+        resampled = self._compute_resampled_size(header.size, header.spacing)
+        scan = ScanSize(
+            voxels=math.prod(size),
+            resampled_voxels=math.prod(resampled),
+            file_bytes=sum(content.nbytes for content in item.values()),
+            has_resampled_slices=any(size[axis] != resampled[axis] for axis in self._list_slice_axes(header.spacing)),
+        )
+        needed = estimate_scan_bytes(scan, self._network_size, needs_probabilities=_needs_probabilities(wanted))
+        budget = self.options.memory_budget_bytes
+        if budget is not None and needed > budget:
+            remedy = "crop the scan"
+            if estimate_scan_bytes(scan, self._network_size, needs_probabilities=False) <= budget:
+                remedy = "request only the mask"
+            raise ItemTooLargeError(
+                f"a scan of {format_size(header.size[::-1])} voxels, or {scan.resampled_voxels:,} at the model's "
+                f"spacing, needs {math.ceil(needed / _MIB):,} MiB, expected at most {budget // _MIB:,}; raise "
+                f"`totalScanMemoryMib`, or {remedy}"
+            )
+        return needed
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`."""
-        self._check_files(item)
-        voxels, properties = self._read_files(item)
-        self._check_voxels(voxels, properties)
+        voxels, properties = self._files.read_voxels(item)
+        self._check_finite(voxels)
+        self._compute_resampled_size(voxels.shape[1:], properties["spacing"])
         volume, _, properties = self._preprocessor.run_case_npy(
             voxels, None, properties, self._plans, self._configuration, self._model.dataset
         )
+        trim_heap()
         part = {self._volume.name: np.asarray(volume, np.float32)}
-        return PostprocessedPart(part, lambda outputs: self.export(outputs, properties, wanted))
+        return _ScanSplit(part, lambda logits: self._export(logits, properties, wanted))
 
-    def _check_files(self, item: Tensors) -> None:
-        sizes = {}
-        for spec in self.context.items.inputs:
-            content = item[spec.name].tobytes()
-            try:
-                header = check_nifti(content, self.options.max_voxels)
-            except InvalidNiftiError as error:
-                raise InvalidItemError(f"{spec.name}: {error}") from error
-            # SimpleITK reads such voxels as 0, which is water in a CT scan, and the mask would look plausible.
-            if not has_finite_voxels(content, header):
-                raise InvalidItemError(
-                    f"{spec.name}: got NaN or infinite voxels, expected finite ones; replace them, for example with "
-                    "the intensity of the background"
-                )
-            sizes[spec.name] = header.size
-        if len(set(sizes.values())) > 1:
-            listed = ", ".join(f"{format_size(size)} in {name}" for name, size in sizes.items())
-            raise InvalidItemError(f"got {listed}, expected one size; resample the channels to one grid")
-
-    def _read_files(self, item: Tensors) -> tuple[Array, Properties]:
-        """Return the voxels in the shape (channels, z, y, x)."""
-        with tempfile.TemporaryDirectory(prefix="scan-") as folder:
-            paths = []
-            for spec in self.context.items.inputs:
-                content = item[spec.name]
-                ending = ".nii.gz" if is_compressed(content[:2].tobytes()) else ".nii"
-                path = Path(folder, spec.name + ending)
-                path.write_bytes(content.data)
-                paths.append(str(path))
-            try:
-                voxels, properties = self._reader.read_images(paths)
-            except MemoryError:
-                raise
-            except Exception as error:  # the readers raise arbitrary exceptions
-                # For channels that differ, nnU-Net raises an error without a message.
-                cause = str(error).strip().rpartition("\n")[2] or "the channels differ in spacing or orientation"
-                raise InvalidItemError(f"nnU-Net cannot read the scan: {cause.replace(folder, '')[:300]}") from error
-        return voxels, properties
-
-    def _check_voxels(self, voxels: Array, properties: Properties) -> None:
-        """Reject values that would silently give an empty mask, and a spacing that would exhaust the memory."""
+    def _check_finite(self, voxels: Array) -> None:
+        """Reject values that would silently give an empty mask."""
+        if math.isfinite(voxels.min()) and math.isfinite(voxels.max()):
+            return
+        if self.options.file_ending not in NIFTI_ENDINGS:
+            raise InvalidItemError(NOT_FINITE)
         # The stored voxels are finite, but the reader has scaled them and converted them to FP32.
-        if not (math.isfinite(voxels.min()) and math.isfinite(voxels.max())):
-            raise InvalidItemError(
-                "the scan has voxels that are infinite in FP32; rescale them, or correct `scl_slope` in its header"
-            )
+        raise InvalidItemError(
+            "the scan has voxels that are infinite in FP32; rescale them, or correct `scl_slope` in its header"
+        )
 
-        size = [voxels.shape[1 + axis] for axis in self._plans.transpose_forward]
-        resampled = tuple(compute_new_shape(size, *self._get_spacings(properties)).tolist())
+    def _compute_resampled_size(self, size: Sequence[int], spacing: Sequence[float]) -> tuple[int, ...]:
+        """Return the size at the model's spacing, in the order of the model's axes.
+
+        Raises:
+            InvalidItemError: It is empty, or exceeds `maxVoxels`.
+        """
+        resampled = tuple(compute_new_shape(self._transpose(size), *self._get_spacings(spacing)).tolist())
         if not 0 < math.prod(resampled) <= self.options.max_voxels:
             raise InvalidItemError(
                 f"at the model's spacing the scan has {format_size(resampled)} voxels, expected 1 to "
                 f"{self.options.max_voxels:,}; check that its spacing is in millimetres, or raise `maxVoxels`"
             )
+        return resampled
 
-    def export(self, outputs: Tensors, properties: Properties, wanted: frozenset[str]) -> Tensors:
-        """Return the wanted files for the blended logits of a scan."""
-        logits = self._resample_logits(outputs[self._logits.name], properties)
-        needs_probabilities = PROBABILITIES in wanted or UNCERTAINTY in wanted
+    def _list_slice_axes(self, spacing: Sequence[float]) -> list[int]:
+        """Return the model's axes along which nnU-Net resamples a scan or its logits in a separate step."""
+        scan_spacing, model_spacing = self._get_spacings(spacing)
+        directions = {"data": (scan_spacing, model_spacing), "probabilities": (model_spacing, scan_spacing)}
+        axes = []
+        for kind, spacings in directions.items():
+            arguments = self._configuration.configuration[f"resampling_fn_{kind}_kwargs"]
+            is_separate, axis = determine_do_sep_z_and_axis(arguments.get("force_separate_z"), *spacings)
+            if is_separate:
+                axes.append(int(axis))
+        return axes
+
+    def _export(self, logits: deque[Array], properties: Properties, wanted: frozenset[str]) -> Tensors:
+        """Return the wanted files for the logits of each head, which it consumes."""
+        needs_probabilities = _needs_probabilities(wanted)
         result = convert_predicted_logits_to_segmentation_with_correct_shape(
-            logits,
+            self._resample_logits(logits, properties),  # without a name here, nnU-Net can free them
             self._plans,
             self._configuration,
-            self._labels,
+            ChunkedLabelManager(self._labels),
             properties,
             return_probabilities=needs_probabilities,
             num_threads_torch=self.context.threads,
@@ -153,34 +161,35 @@ class NnUNet(Transform[NnUNetOptions]):
         files = {}
         if MASK in wanted:
             mask = result[0] if needs_probabilities else result
-            files[MASK] = self._write_nifti(self._postprocess(mask), properties)
-        if PROBABILITIES in wanted:
-            files[PROBABILITIES] = _write_npz(result[1])
+            files[MASK] = self._files.write_mask(self._postprocess(mask), properties)
         if UNCERTAINTY in wanted:
             uncertainty = compute_uncertainty(result[1], has_regions=self._labels.has_regions)
-            files[UNCERTAINTY] = self._write_nifti(uncertainty, properties)
+            files[UNCERTAINTY] = self._files.write_mask(uncertainty, properties)
+        if PROBABILITIES in wanted:
+            files[PROBABILITIES] = _write_npz(result[1])
         return files
 
-    def _resample_logits(self, logits: Array, properties: Properties) -> Array:
-        """Return the logits at the scan's spacing, in FP16 as nnU-Net has them.
+    def _resample_logits(self, logits: deque[Array], properties: Properties) -> Array:
+        """Return the logits at the scan's spacing.
 
         nnU-Net's resampler gets one label at a time, because it makes an FP64 copy of all that it gets.
         """
         size = properties["shape_after_cropping_and_before_resampling"]
-        scan_spacing, model_spacing = self._get_spacings(properties)
+        scan_spacing, model_spacing = self._get_spacings(properties["spacing"])
         resample = self._configuration.resampling_fn_probabilities
         resampled = np.empty((len(logits), *size), np.float16)
-        for index, channel in enumerate(logits):
-            fits_fp16 = channel.min() >= -_MAX_FP16 and channel.max() <= _MAX_FP16
-            if not fits_fp16:
-                raise TransformError("the members returned logits that are NaN or too large; check their precision")
-            rounded = channel[np.newaxis].astype(np.float16)
-            resampled[index] = resample(rounded, size, model_spacing, scan_spacing)[0]
+        for channel in resampled:
+            channel[...] = resample(logits.popleft()[np.newaxis], size, model_spacing, scan_spacing)[0]
+            trim_heap()  # glibc would retain the logits of a medium-sized scan
         return resampled
 
-    def _get_spacings(self, properties: Properties) -> tuple[list[float], list[float]]:
+    def _transpose(self, values: Sequence[T]) -> list[T]:
+        """Return the values for the axes z, y and x in the order of the model's axes."""
+        return [values[axis] for axis in self._plans.transpose_forward]
+
+    def _get_spacings(self, spacing: Sequence[float]) -> tuple[list[float], list[float]]:
         """Return the spacing of a scan and that of the model, in the order of the model's axes."""
-        scan_spacing = [properties["spacing"][axis] for axis in self._plans.transpose_forward]
+        scan_spacing = self._transpose(spacing)
         model_spacing = list(self._configuration.spacing)
         if len(model_spacing) == 2:  # a 2-D model keeps the distance between slices
             model_spacing.insert(0, scan_spacing[0])
@@ -192,11 +201,29 @@ class NnUNet(Transform[NnUNetOptions]):
                 mask = remove_all_but_largest_component_from_segmentation(mask, list(labels))
         return mask
 
-    def _write_nifti(self, voxels: Array, properties: Properties) -> Array:
-        with tempfile.TemporaryDirectory(prefix="mask-") as folder:
-            path = Path(folder, MASK + self.options.file_ending)
-            self._reader.write_seg(voxels, str(path), properties)
-            return np.fromfile(path, np.uint8)
+
+class _ScanSplit(OnePart):
+    """Keeps the blended logits only in FP16, as nnU-Net has them, so that the FP32 sums are freed before the export."""
+
+    def __init__(self, part: Tensors, export: Callable[[deque[Array]], Tensors]) -> None:
+        super().__init__(part)
+        self._export = export
+        self._logits: deque[Array] = deque()
+
+    def add(self, index: int, outputs: Tensors) -> None:
+        (logits,) = outputs.values()
+        for channel in logits:
+            fits_fp16 = channel.min() >= -_MAX_FP16 and channel.max() <= _MAX_FP16
+            if not fits_fp16:
+                raise TransformError("the members returned logits that are NaN or too large; check their precision")
+            self._logits.append(channel.astype(np.float16))
+
+    def finish(self) -> Tensors:
+        return self._export(self._logits)
+
+
+def _needs_probabilities(wanted: frozenset[str]) -> bool:
+    return PROBABILITIES in wanted or UNCERTAINTY in wanted
 
 
 def compute_uncertainty(probabilities: Array, *, has_regions: bool) -> Array:

@@ -10,11 +10,13 @@ import json
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
 
 from ensemble_runtime.errors import DataError
 from support.fixed_profiles import pin_plan
@@ -25,6 +27,8 @@ from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(1800)
 SMALL = draw_scan((16, 16, 16), 4, seed=0)
+LONG_SIZE = (160, 160, 160)
+"""A scan of this size needs 110,000 predictions."""
 NOT_FINITE = "image: got NaN or infinite voxels"
 
 
@@ -37,6 +41,9 @@ def replace_one_voxel(value: float, dtype: type = np.float32) -> np.ndarray:
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     manifest = import_folder(provide_two_folds().folder, tmp_path_factory.mktemp("two-folds"))
+    ensemble = yaml.safe_load(manifest.read_text())
+    ensemble["spec"]["transforms"][0]["options"]["totalScanMemoryMib"] = 384  # for one scan of LONG_SIZE
+    manifest.write_text(yaml.safe_dump(ensemble))
     with serve(pin_plan(manifest)) as server:
         yield server.url
 
@@ -157,30 +164,72 @@ def test_predict_saves_the_mask(url: str, scan: Path, tmp_path: Path) -> None:
     assert decode_volume((tmp_path / "mask.nii.gz").read_bytes()).voxels.any()
 
 
+def read_progress(url: str, request_id: str) -> float | None:
+    try:
+        with urllib.request.urlopen(f"{url}/v2/ensemble/progress/{request_id}") as response:
+            return json.load(response)["progress"]
+    except urllib.error.HTTPError as error:
+        error.close()
+        return None
+
+
+def read_metric(url: str, name: str, label: str) -> dict[str, float]:
+    """Return the samples of a metric, by the value of one label."""
+    with urllib.request.urlopen(f"{url}/metrics") as response:
+        families = text_string_to_metric_families(response.read().decode())
+    samples = [sample for family in families for sample in family.samples if sample.name == name]
+    return {sample.labels[label]: sample.value for sample in samples}
+
+
+@contextmanager
+def start_request(url: str, request_id: str, content: bytes) -> Iterator[None]:
+    """Send a scan, and cancel it at the end of the block."""
+    with closing(http.client.HTTPConnection(url.removeprefix("http://"))) as connection:
+        connection.request("POST", f"/v2/models/{NAME}/infer?id={request_id}", content)
+        wait_for(lambda: read_progress(url, request_id) is not None, "the request")
+        yield
+
+
+@pytest.mark.extended
+def test_scan_waits_for_memory_and_one_that_never_fits_gets_a_413_meanwhile(url: str) -> None:
+    def count_started_scans() -> float:
+        return sum(read_metric(url, "ensemble_transform_items_total", "worker").values())
+
+    scan = encode_volume(np.ones(LONG_SIZE, np.int16))  # its file is so small that only its memory can hold it back
+    too_large = encode_volume(np.ones((16, 16, 16), np.int16), spacing=32)
+    before = count_started_scans()
+    with ExitStack() as first:
+        first.enter_context(start_request(url, "first", scan))
+        wait_for(lambda: read_progress(url, "first"), "the first scan's progress")
+        with start_request(url, "second", scan):
+            status, body = post_scan(url, too_large)
+            assert status == 413 and b"totalScanMemoryMib" in body, body
+            assert count_started_scans() == before + 1
+
+            first.close()
+            wait_for(lambda: read_progress(url, "second"), "the second scan's progress")
+    assert post_scan(url, encode_volume(SMALL))[0] == 200
+
+
+@pytest.mark.extended
+def test_metrics_have_the_memory_of_the_transform_worker(url: str) -> None:
+    assert read_metric(url, "ensemble_process_resident_bytes", "role")["transform-1"] > 2**27
+
+
 @pytest.mark.slow
 def test_long_request_reports_progress_and_ends_with_its_connection(url: str) -> None:
-    def read_progress() -> float | None:
-        try:
-            with urllib.request.urlopen(f"{url}/v2/ensemble/progress/long") as response:
-                return json.load(response)["progress"]
-        except urllib.error.HTTPError as error:
-            error.close()
-            return None
-
     def read_load() -> dict[str, float]:
         with urllib.request.urlopen(f"{url}/v2/ensemble/load") as response:
             return json.load(response)
 
     before = read_load()
-    large = encode_volume(draw_scan((160, 160, 160), 8, seed=0))  # 110,000 predictions
-    with closing(http.client.HTTPConnection(url.removeprefix("http://"))) as connection:
-        connection.request("POST", f"/v2/models/{NAME}/infer?id=long", large)
-        wait_for(lambda: 0 < (read_progress() or 0) < 1, "progress")
+    with start_request(url, "long", encode_volume(draw_scan(LONG_SIZE, 8, seed=0))):
+        wait_for(lambda: 0 < (read_progress(url, "long") or 0) < 1, "progress")
 
     def is_canceled() -> bool:
         # The progress also disappears if the request runs to its end, but then it does not count as dropped.
         load = read_load()
-        return load["dropped"] > before["dropped"] and load["pending"] == 0 and read_progress() is None
+        return load["dropped"] > before["dropped"] and load["pending"] == 0 and read_progress(url, "long") is None
 
     wait_for(is_canceled, "the cancellation")
     assert post_scan(url, encode_volume(SMALL))[0] == 200

@@ -110,12 +110,13 @@ def test_stated_workers_must_fit_the_node(workers: int, fits: bool) -> None:
     assert bool(decide(body, profile(), transform_profile(body, 0.1), node("node")).placement.plans) is fits
 
 
+@pytest.mark.parametrize("option", ["scanMemoryMib", "totalScanMemoryMib"])
 @pytest.mark.parametrize(("scan_memory_mib", "fits"), [(1024, True), (2**20, False)])
-def test_scan_memory_covers_the_unlimited_windows_of_nnunet(scan_memory_mib: int, fits: bool) -> None:
+def test_scan_memory_covers_the_unlimited_windows_of_nnunet(option: str, scan_memory_mib: int, fits: bool) -> None:
     plans = {"uri": "https://m/nnunet.json", "sha256": "c" * 64}
     body = ensemble(
         transforms=[
-            {"type": "NnUNet", "files": {"plans": plans}, "options": {"scanMemoryMib": scan_memory_mib}},
+            {"type": "NnUNet", "files": {"plans": plans}, "options": {option: scan_memory_mib}},
             {"type": "SlidingWindows", "options": {"channels": "First", "maxOutputElements": 2**36}},
         ],
         inputs=[{"name": "patch", "datatype": "FP32", "shape": [1, 8, 8, 8]}],

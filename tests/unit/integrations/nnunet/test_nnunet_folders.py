@@ -73,8 +73,9 @@ def create_result(*folds: str) -> None:
     create_files("plans.json", *(f"fold_{fold}/checkpoint_final.pth" for fold in folds))
 
 
-def init(*, allow_pickle: bool = True) -> str:
-    return generate_manifest(["result"], name=None, hints=Hints(allow_pickle=allow_pickle), shapes={}, strict=True)
+def init(*folders: str, allow_pickle: bool = True, model: str | None = None) -> str:
+    hints = Hints(allow_pickle=allow_pickle, model=model)
+    return generate_manifest(folders or ["result"], name=None, hints=hints, shapes={}, strict=True)
 
 
 @pytest.mark.parametrize(("found", "used"), [("10 2 all", "2 10"), ("all", "all")])
@@ -98,6 +99,32 @@ def test_deleted_pod_outlasts_its_drain_and_is_not_stuck_meanwhile(exports: list
 
     drain_seconds = PRE_STOP_SECONDS + spec.serving.drain_ms / 1000
     assert drain_seconds < pod["terminationGracePeriodSeconds"] < spec.rollout.progress_timeout_seconds
+
+
+@pytest.mark.parametrize(
+    ("files", "option", "used"),
+    [("best final", None, "final"), ("best latest", None, "best"), ("best final", "checkpoint_best.pth", "best")],
+)
+def test_checkpoint_is_chosen(exports: list[dict[str, Any]], files: str, option: str | None, used: str) -> None:
+    create_files("plans.json", *(f"fold_0/checkpoint_{name}.pth" for name in files.split()))
+    init(model=option)
+    assert exports[0]["checkpoint"] == f"checkpoint_{used}.pth"
+
+
+def test_missing_checkpoint_is_rejected_with_the_existing_ones(exports: list[dict[str, Any]]) -> None:
+    create_result("0")
+    with pytest.raises(EnsembleError, match=r"--model: .*checkpoint_final\.pth"):
+        init(model="checkpoint_best.pth")
+
+
+@pytest.mark.parametrize("folders", ["Dataset004/2d Dataset004/3d", "Dataset004", "Dataset004/ensemble___2d___3d___0"])
+def test_combination_of_2d_and_3d_is_rejected_before_any_export(exports: list[dict[str, Any]], folders: str) -> None:
+    for name in ("2d", "3d"):
+        create_files(f"Dataset004/{name}/plans.json", f"Dataset004/{name}/fold_0/checkpoint_final.pth")
+    create_files("Dataset004/ensemble___2d___3d___0/plans.json")
+    with pytest.raises(EnsembleError, match="such as 2d and 3d_fullres, is not supported"):
+        init(*(f"result/{folder}" for folder in folders.split()))
+    assert not exports
 
 
 def test_postprocessing_of_the_same_folds_is_applied(exports: list[dict[str, Any]]) -> None:
@@ -136,7 +163,8 @@ def test_checkpoints_are_not_loaded_without_the_opt_in(exports: list[dict[str, A
         ({"configuration": "renamed"}, "needs the masks of 3d_lowres"),
         ({"configuration": "custom"}, "preprocessor_name: load_pickle is not supported"),
         ({"configuration": "circular"}, "circular"),
-        ({"dataset": MODEL.dataset | {"file_ending": ".mha"}}, "file_ending: .mha is not supported"),
+        ({"dataset": MODEL.dataset | {"file_ending": ".mhd"}}, "file_ending: .mhd is not supported"),
+        ({"dataset": MODEL.dataset | {"file_ending": ".png"}}, "file_ending: .png is not supported with SimpleITKIO"),
         ({"plans": MODEL.plans | {"image_reader_writer": "Tiff3DIO"}}, "Tiff3DIO is not supported"),
         ({"plans": []}, "plans"),
     ],

@@ -1,4 +1,4 @@
-"""NIfTI files form cases by nnU-Net's file names."""
+"""Files form cases by nnU-Net's file names."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ def test_channels_are_ordered_by_their_numbers() -> None:
     assert cases == {"a": ["a_0000.nii", "a_0001.nii"], "b_2024": ["b_2024_0000.nii.gz", "b_2024_0001.nii.gz"]}
 
 
+@pytest.mark.parametrize("ending", [".nrrd", ".mha", ".PNG"])
+def test_other_formats_have_the_same_names(ending: str) -> None:
+    assert group(f"a_0001{ending} a_0000{ending}", 2) == {"a": [f"a_0000{ending}", f"a_0001{ending}"]}
+
+
 def test_single_channel_needs_no_number() -> None:
     assert list(group("a.nii.gz site/b_0000.nii.gz", 1)) == ["a", "site/b"]
 
@@ -32,7 +37,7 @@ def test_single_channel_needs_no_number() -> None:
         ("a_0000.nii.gz a_0001.nii.gz", 1, "one file for each"),
         ("a_0000.nii.gz a_0002.nii.gz", 2, "one file for each"),
         ("a_0000.nii.gz a.nii", 1, "the same channel"),
-        ("a_0000.nrrd", 1, "CASE_0000.nii.gz"),
+        ("a_0000.dcm", 1, "CASE_0000.nii.gz"),
     ],
 )
 def test_incomplete_or_ambiguous_case_is_rejected(names: str, channels: int, message: str) -> None:
