@@ -221,7 +221,7 @@ bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
 bench-folds: $(DEV_READY) ## Folds of one model as one, beside the same members apart (needs wrk)
 	$(BIN)/python -m benchmarks.serving.folds $(ARGS)
 
-bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, on synthetic volumes (ARGS=--gpus or --memory)
+bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, with the default network (ARGS=--prepare only exports and profiles it)
 	$(BIN)/python -m benchmarks.workloads.nnunet $(ARGS)
 
 bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of real size, beside another commit: [BASE=a490328a]
