@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.backends.base import Model
@@ -24,7 +25,7 @@ from ensemble_runtime.engines.cuda.streams import (
 )
 from ensemble_runtime.engines.guard import GuardedModel
 from ensemble_runtime.engines.tuning_cache import TuningCache
-from ensemble_runtime.members.preprocess import PreprocessedModel, TextModel
+from ensemble_runtime.members.preprocess import ColumnsModel, PreprocessedModel, TextModel
 from ensemble_runtime.members.validation import LengthLimitedModel
 
 logger = logging.getLogger(__name__)
@@ -48,6 +49,9 @@ def compile_blocking(
         wrapper = copy(model)
         wrapper.model = compile_blocking(member, model.model, inputs, batch_size, cache, overlaps=overlaps)
         return wrapper
+    if isinstance(model, ColumnsModel) and model.whole_inputs is not None:
+        compiled = compile_blocking(member, model.model, model.given, batch_size, cache, overlaps=overlaps)
+        return replace(model, model=compiled)
     select = partial(_select_engine, member, batch_size, cache)
     sizes = padded_sizes(batch_size)
     if isinstance(model, TextModel):

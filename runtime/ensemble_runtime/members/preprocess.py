@@ -91,6 +91,12 @@ class ColumnsModel:
     given: Specs
     """The specs of the model's inputs."""
 
+    @property
+    def whole_inputs(self) -> list[int] | None:
+        """The indices of the selected inputs, or None if the model takes only some columns of one."""
+        is_whole = all(columns is None for _, columns in self.parts)
+        return [index for index, _ in self.parts] if is_whole else None
+
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
         return self.model.predict([inputs[i] if own is None else inputs[i].take(own, -1) for i, own in self.parts])

@@ -109,6 +109,48 @@ def test_images_of_any_size_stay_on_the_device_after_preprocessing(gpu, load, tm
     assert gpu.captures == 3
 
 
+def load_second_of_two_sizes(tmp_path, side):
+    """Return a member that selects the second input, its models on the GPU and on CPU, the inputs and rows for them."""
+    shapes = {"other": (48, 48, 3), "image": (side, side, 3)}
+    specs = tuple(TensorSpec(name=name, datatype="UINT8", shape=shape) for name, shape in shapes.items())
+    files = {"model": save(tmp_path / "model", CLASSIFIER), "prepare": save(tmp_path / "prepare", PREPARE)}
+    member = Member(name="m", columns=["image"], predictions="Logits", engines={"pin": [GRAPHS]}, **files)
+    on_gpu, on_cpu = (
+        load_member(member, tmp_path / "model", specs, OUTPUTS, device, Predictions.PROBABILITIES, tmp_path / "prepare")
+        for device in (DEVICE, CORE)
+    )
+    warm_up("m", on_gpu, specs, OUTPUTS, BATCH)
+    return member, on_gpu, on_cpu, specs, [images(8, 48, 48), images(8, side, side)]
+
+
+@pytest.mark.parametrize(
+    ("side", "is_mirrored"), [(80, True), (80, False), (8, True)], ids=["mirrored", "own upload", "gathered"]
+)
+def test_member_that_selects_an_input_runs_in_the_stream(gpu, tmp_path, cache, side, is_mirrored):
+    member, model, reference, specs, tables = load_second_of_two_sizes(tmp_path, side)
+    adapter = BatchAdapter("m", model, tables, [np.zeros((8, 3), "f4")], OUTPUTS)
+    uploads = DeviceInputs(CudaContext(), tables, is_mirrored=is_mirrored)
+
+    executor = select_executor(member, specs, adapter, BATCH, uploads, cache)
+    gpu.clear()
+    executor.begin(slice(2, 5), np.arange(3))()()
+
+    assert cache.list_active() == [GRAPHS]
+    expected = reference.predict([table[2:5] for table in tables])[0]
+    np.testing.assert_allclose(adapter.outputs[0][2:5], expected, rtol=1e-5)
+    assert [size for _, size in gpu.down] == [3 * 3 * 4], "only the logits"
+
+
+def test_member_that_selects_an_input_gets_graphs_in_its_own_process(gpu, tmp_path, cache):
+    member, model, reference, specs, tables = load_second_of_two_sizes(tmp_path, 80)
+
+    model = compile_blocking(member, model, specs, BATCH, cache, overlaps=False)
+
+    assert cache.list_active() == [GRAPHS]
+    rows = [table[:3] for table in tables]
+    np.testing.assert_allclose(model.predict(rows)[0], reference.predict(rows)[0], rtol=1e-5)
+
+
 @pytest.mark.parametrize("masks", [True, False], ids=["model masks padding", "padding changes outputs"])
 def test_texts_are_bucketed_by_length_if_that_is_safe(gpu, load, tmp_path, cache, caplog, masks):
     prepare = save_tokenizer(tmp_path / "prepare", ["[PAD]", "[UNK]", "the", "of", "end", "it", "good", "bad"])

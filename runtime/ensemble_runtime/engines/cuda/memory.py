@@ -104,9 +104,12 @@ class DeviceInputs:
         self._pinned = pin_arrays(self.cuda, self.tables)
         return mirrors
 
-    def upload_ranges(self, ranges: Sequence[tuple[int, int]], buffers: Sequence[DeviceRows]) -> None:
-        """Enqueue the upload of runs of rows to the start of a buffer for each table."""
-        for table, buffer in zip(self.tables, buffers, strict=True):
+    def upload_ranges(
+        self, ranges: Sequence[tuple[int, int]], selected: Sequence[int], buffers: Sequence[DeviceRows]
+    ) -> None:
+        """Enqueue the upload of runs of rows to the start of a buffer for each of the selected tables."""
+        for index, buffer in zip(selected, buffers, strict=True):
+            table = self.tables[index]
             filled, size = 0, buffer.row_bytes
             for first, count in ranges:
                 self.stream.upload(MemoryCopy(buffer.at(filled), table.ctypes.data + first * size, count * size))

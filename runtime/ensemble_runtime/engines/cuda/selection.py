@@ -40,7 +40,13 @@ from ensemble_runtime.engines.cuda.executor import (
     search_convolution_algorithms,
 )
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
-from ensemble_runtime.engines.cuda.streams import CompilerFactory, Preprocessed, create_stream_executor, padded_sizes
+from ensemble_runtime.engines.cuda.streams import (
+    CompilerFactory,
+    Preprocessed,
+    create_stream_executor,
+    padded_sizes,
+    strip_input_selection,
+)
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import find_candidates
 from ensemble_runtime.engines.tuning_cache import TuningCache
@@ -106,6 +112,7 @@ def _find_pipelines(
     """Return each stream engine of a model, followed by the matching engine of its preprocessing step."""
     if any(spec.text for spec in inputs):
         return []
+    model, _ = strip_input_selection(model)
     if not isinstance(model, Preprocessed):
         return [[engine] for engine in stream_candidates(member, model)]
     steps = stream_candidates(member.model_copy(update={"engines": None}), model.step)
@@ -122,7 +129,8 @@ def stream_candidates(member: Member, model: Model) -> list[Candidate[CompilerFa
 
 def reopen_model(model: Model) -> None:
     """Restore the original sessions of a model, in case a stream engine has replaced them."""
-    model = unwrap_engine(strip_postprocessing(model))
+    model, _ = strip_input_selection(strip_postprocessing(model))
+    model = unwrap_engine(model)
     if isinstance(model, Preprocessed):
         reopen_model(model.step)
         reopen_model(model.model)

@@ -83,6 +83,21 @@ class Preprocessed(Protocol):
         """Return what the step needs of the manifest's inputs."""
 
 
+@runtime_checkable
+class InputSelection(Protocol):
+    """A model that takes only some of the manifest's inputs; see `members.preprocess.ColumnsModel`."""
+
+    model: Model
+    whole_inputs: Sequence[int] | None
+
+
+def strip_input_selection(model: Model) -> tuple[Model, Sequence[int] | None]:
+    """Return the model behind a selection of whole inputs, and their indices. Any other model is returned with None."""
+    if isinstance(model, InputSelection) and model.whole_inputs is not None:
+        return model.model, model.whole_inputs
+    return model, None
+
+
 def allocate_rows(cuda: CudaContext, stream: Stream, tables: Sequence[Array], count: int) -> list[DeviceRows]:
     """Return zeroed device buffers of `count` rows, with the dtypes and row shapes of the tables."""
     buffers = [DeviceRows(cuda, table, count) for table in tables]
@@ -100,8 +115,9 @@ def padded_sizes(max_batch_size: int) -> list[int]:
 class _BatchBuffers:
     """The buffers and events of one batch in flight."""
 
-    def __init__(self, device_inputs: DeviceInputs, program: StreamProgram) -> None:
-        cuda, inputs = device_inputs.cuda, device_inputs.tables
+    def __init__(self, device_inputs: DeviceInputs, program: StreamProgram, selected: Sequence[int]) -> None:
+        cuda = device_inputs.cuda
+        inputs = [device_inputs.tables[index] for index in selected]
         max_batch_size, outputs = program.sizes[-1], [np.empty((1, *x.shape[1:]), x.dtype) for x in program.outputs]
         gathered = max_batch_size if sum(x.nbytes // len(x) for x in inputs) < _MIN_COPY_BYTES else 0
         self.gathered = [PinnedRows(cuda, x, gathered) for x in inputs]
@@ -125,22 +141,26 @@ class _Batch:
 class StreamExecutor:
     """An executor that runs a `StreamProgram` with several batches in flight."""
 
-    def __init__(self, device_inputs: DeviceInputs, program: StreamProgram, adapter: BatchAdapter) -> None:
+    def __init__(
+        self, device_inputs: DeviceInputs, program: StreamProgram, adapter: BatchAdapter, selected: Sequence[int]
+    ) -> None:
         """Allocate buffers for the maximum number of batches in flight.
 
         Args:
             device_inputs: The mirror of the adapter's inputs.
             adapter: The member's tables; `rebind` replaces them.
+            selected: The index of the input table of each of the program's inputs.
 
         Raises:
             OutOfMemoryError: The device has too little free memory.
         """
         self._device_inputs, self._program, self._adapter = device_inputs, program, adapter
+        self._selected = selected
         self.scales: Sequence[float] = ()
         self._download_stream = Stream(device_inputs.cuda)
         self._free: SimpleQueue[_BatchBuffers] = SimpleQueue()
         for _ in range(IN_FLIGHT):
-            self._free.put(_BatchBuffers(device_inputs, program))
+            self._free.put(_BatchBuffers(device_inputs, program, selected))
         self._postprocessing = postprocessing_steps(adapter.model)
         self._output_count = len(program.outputs if self._postprocessing else adapter.outputs)
         """The number of model outputs. The sums follow them."""
@@ -189,7 +209,7 @@ class StreamExecutor:
         self, buffers: _BatchBuffers, rows: Rows, ranges: Sequence[tuple[int, int]], requests: RequestIds
     ) -> None:
         if buffers.inputs:
-            self._device_inputs.upload_ranges(ranges, buffers.inputs)
+            self._device_inputs.upload_ranges(ranges, self._selected, buffers.inputs)
         else:
             self._device_inputs.upload_missing(rows, requests)
 
@@ -249,7 +269,8 @@ class StreamExecutor:
         self._program.stream.wait_event(buffers.uploaded)
         if buffers.inputs:
             ranges = [(0, sum(count for _, count in ranges))]
-        for source, buffer in zip(buffers.inputs or self._device_inputs.mirrors, self._program.inputs, strict=True):
+        sources = buffers.inputs or [self._device_inputs.mirrors[index] for index in self._selected]
+        for source, buffer in zip(sources, self._program.inputs, strict=True):
             filled = 0
             for first, count in ranges:
                 self._program.stream.copy_on_device(buffer.at(filled), source.at(first), count * buffer.row_bytes)
@@ -257,10 +278,8 @@ class StreamExecutor:
 
     def _gather(self, buffers: _BatchBuffers, rows: Rows, count: int) -> None:
         """Gather rows on the host, and enqueue their upload to the program's inputs."""
-        for table, gathered, buffer in zip(
-            self._device_inputs.tables, buffers.gathered, self._program.inputs, strict=True
-        ):
-            gathered.rows[:count] = table[rows]
+        for index, gathered, buffer in zip(self._selected, buffers.gathered, self._program.inputs, strict=True):
+            gathered.rows[:count] = self._device_inputs.tables[index][rows]
             self._program.stream.upload(MemoryCopy(buffer.at(0), gathered.rows.ctypes.data, count * buffer.row_bytes))
 
 
@@ -283,8 +302,11 @@ def create_stream_executor(
     cuda, model = device_inputs.cuda, strip_postprocessing(adapter.model)
     is_bare = model is adapter.model
     tables = adapter.written if is_bare else model.predict([table[:1] for table in adapter.inputs])
+    model, selected = strip_input_selection(model)
+    selected = selected or range(len(adapter.inputs))
     stream = Stream(cuda)
-    inputs, outputs = (allocate_rows(cuda, stream, each, sizes[-1]) for each in (adapter.inputs, tables))
+    inputs = allocate_rows(cuda, stream, [adapter.inputs[index] for index in selected], sizes[-1])
+    outputs = allocate_rows(cuda, stream, tables, sizes[-1])
     stages, model_inputs = [], inputs
     if create_step_compiler is not None:
         assert isinstance(model, Preprocessed)
@@ -295,7 +317,7 @@ def create_stream_executor(
     terms = adapter.sums.terms if adapter.sums and is_bare else ()
     stages.append(create_compiler(stream, terms=terms).compile(model_inputs, outputs, sizes))
     runs = [partial(_run_stages, each, model_inputs) for each in zip(*stages, strict=True)]
-    return StreamExecutor(device_inputs, StreamProgram(stream, inputs, outputs, sizes, runs), adapter)
+    return StreamExecutor(device_inputs, StreamProgram(stream, inputs, outputs, sizes, runs), adapter, selected)
 
 
 def _run_stages(stages: Sequence[Callable[[], None]], _: Sequence[DeviceRows]) -> None:
