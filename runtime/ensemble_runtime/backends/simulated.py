@@ -80,7 +80,11 @@ def simulated_outputs(inputs: Sequence[Array], outputs: Sequence[TensorSpec], co
 class SimulatedModel:
     """Simulates batch time by sleeping, so that it does not load real devices on the same machine."""
 
-    def __init__(self, device: Device, member: str, outputs: Sequence[TensorSpec], column: int) -> None:
+    def __init__(
+        self, device: Device, member: str, outputs: Sequence[TensorSpec], column: int, selected: Sequence[int] = ()
+    ) -> None:
+        """`selected` has the indices of the inputs that the member reads. By default it reads all."""
+        self._selected = selected
         self._clocks = [SimulatedClock(device, member, stage) for stage in STAGES]
         self._outputs = tuple(outputs)
         self._column = column
@@ -91,7 +95,8 @@ class SimulatedModel:
 
     def answers(self, inputs: Sequence[Array]) -> list[Array]:
         """Return the outputs without sleeping."""
-        return simulated_outputs(inputs, self._outputs, self._column)
+        selected = [inputs[index] for index in self._selected]
+        return simulated_outputs(selected or inputs, self._outputs, self._column)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`. Computing the outputs counts towards the simulated time."""

@@ -44,6 +44,7 @@ from ensemble_runtime.workers.instances import (
     list_members,
 )
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
+from ensemble_runtime.workers.pinned_engines import warn_about_unused_pins
 from ensemble_runtime.workers.self_check import CellCheck
 from ensemble_runtime.workers.unknown_categories import add_recording
 from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches, find_origin
@@ -92,6 +93,8 @@ def create_instance(
     for check in checks.values():
         for cell, state in check.states.items():
             arena.tuning_caches[cell].set_verification(state)
+    for cell in checks:
+        warn_about_unused_pins(arena, cell, device)
     if device.kind is DeviceKind.GPU:
         trim_heap()  # the models that ran on the CPU
     for cell in cells:
@@ -238,7 +241,8 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
     arena.state[cell] = LOADING
     member = config.members[arena.geometry.member_of[cell]]
     if device.kind is DeviceKind.SIMULATED:
-        return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
+        selected = [index for index, spec in enumerate(config.inputs) if spec.name in (member.columns or ())]
+        return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell], selected)
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
     # Imported here, so that simulated devices need no model library.
     from ensemble_runtime.members.loader import is_slow_to_warm_up, load_member

@@ -123,6 +123,20 @@ def processes(server: Any, device: str = "gpu0") -> set[int]:
     return {int(labels.split('pid="')[1].split('"')[0]) for labels in cells if f"@{device}" in labels}
 
 
+def test_pinned_engine_that_cannot_be_used_is_reported(serve: Serve, ensemble: Any, nets: Any, check: Any) -> None:
+    config = ensemble(suffix=".onnx")
+    pins = ("onnx.stream.cuda-graph", "torch.stream.cuda-graph")
+    for member, path, pin in zip(config["members"], nets, pins, strict=False):
+        member["model"]["sha256"] = hashlib.sha256(path.with_suffix(".onnx").read_bytes()).hexdigest()
+        member["engines"] = {"pin": [pin]}
+
+    server = serve(config)
+
+    check(server)
+    (warning,) = (line for line in server.log.read_text().splitlines() if "`engines.pin`" in line)
+    assert "member 'm1'" in warning and "torch.stream.cuda-graph" in warning
+
+
 def test_shared_gpu_process_restarts_after_kill(serve: Serve, ensemble: Any, check: Any) -> None:
     server = serve(ensemble())
     check(server)

@@ -38,6 +38,13 @@ def test_outputs_follow_documented_formula():
     np.testing.assert_allclose(answer, [[13.0, 13 + 1 / 3, 13 + 2 / 3]], rtol=1e-6)
 
 
+def test_member_reads_only_the_inputs_that_it_selects():
+    inputs = [np.full((2, 5), value, np.float32) for value in (1, 3)]
+    selecting = SimulatedModel(device(m={1: 0.0}), "m", OUTPUTS, column=0, selected=[1])
+    plain = SimulatedModel(device(m={1: 0.0}), "m", OUTPUTS, column=0)
+    np.testing.assert_array_equal(selecting.predict(inputs)[0], plain.predict(inputs[1:])[0])
+
+
 def test_batch_takes_profiled_time():
     model = SimulatedModel(device(m={1: 0.05, 2: 0.1}), "m", OUTPUTS, column=0)
     start = time.monotonic()
