@@ -58,6 +58,7 @@ from ensemble_runtime.shm.rings import (
 from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.instances import CellModel, ModelInstance, list_members
+from ensemble_runtime.workers.slow_cells import SlowCellGate
 
 _CHEAP_ROW_NS = 8e4
 """A row is cheap below this time, which is about what the gateway spends on a request."""
@@ -141,7 +142,8 @@ class Worker:
         self._flags = arena.requests.flags.data
         self._fixed = config.has_fixed_shapes
         self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
-        self._backoff = FailureBackoff(arena, doorbells, cell)
+        self._gate = SlowCellGate(arena, cell, self._consumer)
+        self._backoff = CellBackoff(arena, doorbells, cell, self._gate)
         self._inline_combiner = InlineCombiner.of(arena, doorbells, cell)
         self._sums = bool(summed_groups(config)) and len(self._cells) > 1
         """Whether it sums its members, and writes per-member outputs only on request."""
@@ -192,7 +194,7 @@ class Worker:
         return first if all(other is first for other in others) else None
 
     def backoff_remaining(self) -> float:
-        """Return the remaining seconds of the failure backoff."""
+        """Return the remaining seconds of the backoff."""
         return self._backoff.backoff_remaining() if self._backoff.backing_off else 0.0
 
     def waiting(self) -> int:
@@ -231,6 +233,8 @@ class Worker:
         # CPU takes no longer than the locking, so it skips the lock unless another process is waiting for it.
         lock, trivial = self._device_lock, self.last_batch_short and self._on_cpu and self._consumer.waiting() == 1
         with _NO_LOCK if lock is None or (trivial and not lock.has_waiters()) else lock:
+            if self._backoff.try_yielding():  # the queue may have shrunk during the wait
+                return
             if count := self._consumer.take():
                 self.check_versions()  # the entries may be newer than the last check
                 self._run_batch(count)
@@ -301,6 +305,8 @@ class Worker:
             if not (at_once and self._inline_combiner is not None and self._inline_combiner.combine(count)):
                 ring(self._combiner)
         consumer.mark_announced()
+        self._gate.record_batch(spent / 1e9)
+        self._backoff.try_yielding()
 
     def _split_by_member(self, entries: Entries) -> Entries:
         """Split a fused group's reports by member, and count each member's errors."""
@@ -432,20 +438,23 @@ def _entries_as_arrived(consumer: QueueConsumer, count: int) -> Entries:
     return entries
 
 
-class FailureBackoff:
-    """Exponential backoff of a failing cell, which leaves the work to the member's other cells.
+class CellBackoff:
+    """The backoff of a failing or slow cell, which leaves the work to the member's other cells.
 
-    Errors are fast, so a cell that always fails would be idle first and take the whole queue. The backoff starts with
-    the second consecutive failure, at the other cells' batch time. There is none unless another cell does better:
-    otherwise the requests are at fault, or no other cell could serve them.
+    Errors are fast, so a cell that always fails would be idle first and take the whole queue. Its exponential backoff
+    starts with the second consecutive failure, at the other cells' batch time. There is none unless another cell does
+    better: otherwise the requests are at fault, or no other cell could serve them.
+
+    A slow cell backs off for as long as its `SlowCellGate` is closed.
     """
 
-    def __init__(self, arena: Arena, doorbells: Doorbells, cell: int) -> None:
+    def __init__(self, arena: Arena, doorbells: Doorbells, cell: int, gate: SlowCellGate) -> None:
         geometry = arena.geometry
         self._arena = arena
         self._cell = cell
         self._others = [other for other in geometry.cells_of[geometry.member_of[cell]] if other != cell]
         self._doorbells = {other: doorbells.workers[geometry.hosts[other]] for other in self._others}
+        self._gate = gate
         self._until = 0.0
         self.backing_off = False
         """Whether a backoff has started and has not been seen to end."""
@@ -468,21 +477,33 @@ class FailureBackoff:
         if failures > 1 and self._healthier_cells():
             pause = self._batch_seconds() * 2 ** min(failures - 2, 10)
             self._until = time.monotonic() + min(_MAX_BACKOFF, pause)
-            self.backing_off = True
-            self._arena.backing_off[self._cell] = 1
+            self._start()
+
+    def try_yielding(self) -> bool:
+        """Return whether faster cells would finish the queued rows before this cell, and start a backoff if so."""
+        is_closed = self._gate.try_closing()
+        if is_closed:
+            self._start()
+        return is_closed
+
+    def _start(self) -> None:
+        self.backing_off = True
+        self._arena.backing_off[self._cell] = 1
 
     def backoff_remaining(self) -> float:
         """Return the remaining backoff in seconds."""
         rest = self._until - time.monotonic() if self.backing_off else 0.0
         if rest > 0 and self._healthier_cells():
             return rest
+        if pause := self._gate.poll():
+            return pause
         self.backing_off = False
         self._arena.backing_off[self._cell] = 0
         return 0.0
 
     def wake_others(self) -> None:
         """Wake the member's other cells, because the gateway may have woken only this one."""
-        for other in self._healthier_cells():
+        for other in {*self._healthier_cells(), *self._gate.list_faster_cells()}:
             ring(self._doorbells[other])
 
     def _healthier_cells(self) -> list[int]:
