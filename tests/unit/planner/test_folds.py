@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 from hypothesis import given, settings
@@ -133,9 +134,9 @@ def test_members_form_fewest_feasible_groups(
     assert given_plan(case, cells).problem.folded == plan.problem.folded
 
 
-@pytest.mark.parametrize(("members", "cores"), [(3, 2), (3, 1), (5, 2), (8, 3)])
-def test_one_more_and_curve_agree_with_what_if(members: int, cores: int) -> None:
-    case = folds_of(members, cores, (1e-5, 1e-6), 0.3)
+@pytest.mark.parametrize(("members", "cores", "further"), [(3, 2, 0.6), (3, 1, 0.3), (5, 2, 0.3), (8, 3, 0.3)])
+def test_one_more_and_curve_agree_with_what_if(members: int, cores: int, further: float) -> None:
+    case = folds_of(members, cores, (1e-5, 1e-6), further)
     plan, larger = make_plan(case), make_plan(what_if(case, {"cpu-1": 1}))
     cells = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
     for known in (plan, given_plan(case, cells)):
@@ -146,8 +147,22 @@ def test_one_more_and_curve_agree_with_what_if(members: int, cores: int) -> None
     assert plan.problem.folded and not describe_skipped_fusion(plan)
 
 
-def test_offline_plan_fuses_although_a_single_row_is_slower() -> None:
+@pytest.mark.parametrize("further", [0.05, 0.3, 0.6])
+def test_another_device_never_costs_the_throughput_of_fusion(further: float) -> None:
+    cases = [folds_of(4, cores, (1e-3, 1e-4), further) for cores in range(1, 7)]
+    rates = [make_plan(case, evaluations=100).rate for case in cases]
+    assert all(larger >= 0.95 * smaller for smaller, larger in pairwise(rates)), rates
+
+
+def test_members_that_run_apart_are_not_fused_for_throughput() -> None:
     case = folds_of(3, 3, (1e-5, 1e-6), 0.3)
+    running = {("n", f"cpu{i}", f"fold-{i}"): 64 for i in range(3)}
+    assert make_plan(case).problem.folded
+    assert not make_plan(replace(case, running=running)).problem.folded
+
+
+def test_offline_plan_fuses_although_a_single_row_is_slower() -> None:
+    case = folds_of(3, 3, (1e-5, 1e-6), 0.6)
     online, offline = make_plan(case), make_plan(replace(case, is_offline=True))
     assert not online.problem.folded and offline.problem.folded == (("fold-0", "fold-1", "fold-2"),)
     assert offline.rate > online.rate

@@ -7,6 +7,8 @@ import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 
+from ensemble_operator.api.objective import Goal
+from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.model.problem import Fold, PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 
@@ -18,6 +20,8 @@ _DISPATCH_SECONDS = 300e-6
 
 `benchmarks/serving/folds.py` measures it as the CPU time of tiny unfused members.
 """
+_MIN_SPLIT_RATE = 0.97
+"""For the goal Throughput, smaller groups must reach this fraction of the whole group's rate on one device fewer."""
 
 
 def group_cells_by_member(cells: Mapping[tuple[str, str, str], int]) -> Columns:
@@ -101,7 +105,35 @@ def _split_architecture(problem: Problem, fold: Fold, running: Columns) -> Itera
         return
     for load in loads:
         stage = [member for member in members if member.load == load]
-        yield from _split_stage(problem, stage, running)
+        groups = _split_stage(problem, stage, running)
+        whole = fold if len(loads) == 1 else fuse_members(stage)
+        # Members that already run apart stay so, because an upgrade of the operator must restart no pod.
+        runs_apart = len({running[member.name] for member in stage if member.name in running}) > 1
+        if whole is not None and not runs_apart and _is_split_too_slow(problem, whole, groups):
+            yield whole
+        else:
+            yield from groups
+
+
+def _is_split_too_slow(problem: Problem, whole: Fold, groups: Sequence[Fold]) -> bool:
+    """Return whether one more device would lower the throughput, if it made the planner split a group like this."""
+    if problem.objective.goal is not Goal.THROUGHPUT:
+        return False
+    grouped = {name for group in groups for name in group.members}
+    parts: list[PlanMember | Fold] = [*groups, *select_members(problem, set(whole.members) - grouped)]
+    split_rate = sum(_estimate_device_rate(device, parts) for device in problem.devices)
+    whole_rates = [_estimate_device_rate(device, [whole]) for device in problem.devices]
+    return split_rate < _MIN_SPLIT_RATE * (sum(whole_rates) - min(whole_rates))
+
+
+def _estimate_device_rate(device: Device, models: Sequence[PlanMember | Fold]) -> float:
+    """Return the rows per second of a device that runs the models in turn, or 0 if one of them does not fit."""
+    row_seconds = 0.0
+    for model in models:
+        profile = model.profiles.get(device.type)
+        points = [point for point in profile.points if point.memory_bytes <= device.memory_bytes] if profile else []
+        row_seconds += min((point.device_seconds / point.batch_size for point in points), default=math.inf)
+    return 1 / row_seconds
 
 
 def _split_stage(problem: Problem, members: Sequence[PlanMember], running: Columns) -> list[Fold]:
