@@ -8,6 +8,7 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, estimate_combiner_rate, find_fusion_groups
+from ensemble_operator.manifests.row_queue import build_row_queue
 from ensemble_operator.manifests.transforms import add_transform_stage
 from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
@@ -179,7 +180,8 @@ def build_problem(
         folds=tuple(fold for fold in fused if fold is not None),
         combiner_rate=estimate_combiner_rate(spec, members, devices) if groups else None,
     )
-    return add_transform_stage(problem, spec, profiles, local_cores)
+    problem = add_transform_stage(problem, spec, profiles, local_cores)
+    return replace(problem, queue=build_row_queue(spec, problem.transform))
 
 
 def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:

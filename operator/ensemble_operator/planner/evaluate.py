@@ -18,6 +18,7 @@ from ensemble_operator.planner.search.baseline import build_baseline
 from ensemble_operator.planner.search.bound import solve_relaxation
 from ensemble_operator.planner.variants.cascades import choose_stages_for_cells
 from ensemble_operator.planner.variants.fusion import choose_fusion_for_cells
+from ensemble_operator.planner.variants.rows_in_flight import limit_rate
 from ensemble_runtime.errors import ManifestError
 
 
@@ -36,7 +37,7 @@ def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> P
     elif problem.folds:
         plan = choose_fusion_for_cells(problem, cells, lambda variant: given_plan(variant, cells))
     else:
-        plan = _evaluate_batches(problem, _tabulate_cells(problem, cells))
+        plan = limit_rate(_evaluate_batches(problem, _tabulate_cells(problem, cells)))
     return dataclasses.replace(plan, posed=problem)
 
 

@@ -17,6 +17,7 @@ from ensemble_operator.planner.model.throughput import solve_steady_state
 from ensemble_operator.planner.search.knapsack import fit_batch_sizes
 from ensemble_operator.planner.variants.fusion import collapse_plan
 from ensemble_operator.planner.variants.fusion_groups import is_slower_for_single_rows, select_members
+from ensemble_operator.planner.variants.rows_in_flight import describe_row_bottleneck
 from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 
 _MAX_ALTERNATIVES = 24
@@ -72,7 +73,7 @@ def explain_plan(plan: Plan, *, cells: int | None = None) -> Explanation:
         cells: Maximum number of cells to explain. Each needs its own search.
     """
     explanation = _explain_members(plan, cells)
-    limit = describe_transform_bottleneck(plan)
+    limit = describe_transform_bottleneck(plan) or describe_row_bottleneck(plan)
     return explanation if limit is None else dataclasses.replace(explanation, bottleneck=f"bottleneck: {limit}")
 
 

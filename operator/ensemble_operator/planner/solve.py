@@ -25,6 +25,7 @@ from ensemble_operator.planner.search.goals.throughput import solve_for_throughp
 from ensemble_operator.planner.variants.cascades import choose_stages
 from ensemble_operator.planner.variants.fusion import choose_fusion, solve_fused
 from ensemble_operator.planner.variants.partitioning import choose_partitioning
+from ensemble_operator.planner.variants.rows_in_flight import solve_without_slow_cells
 from ensemble_operator.planner.variants.transforms import solve_with_transforms
 
 EVALUATIONS = 2_000
@@ -104,7 +105,7 @@ class _Planner:
             return solve_fused(problem, self.solve)
         if any(member.pairs for member in problem.members):
             return choose_partitioning(problem, self.solve)[: self.count]
-        return self._search_matrices(problem)
+        return solve_without_slow_cells(problem, self._search_matrices, _reevaluate_plan)[: self.count]
 
     def _search_matrices(self, problem: Problem) -> list[Plan]:
         instance = build_instance(problem)

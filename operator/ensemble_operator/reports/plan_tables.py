@@ -15,6 +15,7 @@ from ensemble_operator.messages import format_number, progress
 from ensemble_operator.planner import Plan, Saving, curve, one_more
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion, explain_plan
 from ensemble_operator.planner.sensitivity import estimate_cascade_saving
+from ensemble_operator.planner.variants.rows_in_flight import describe_row_bottleneck
 from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 from ensemble_operator.reports.html import natural
 from ensemble_operator.reports.plan import describe_gap, describe_transform, render_plan_html, render_plan_terminal
@@ -48,10 +49,8 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
     for fold in plan.problem.folded:
         yield "fused", f"{', '.join(fold)}: {len(fold)} members of one architecture"
     yield from (("fusion", reason) for reason in describe_skipped_fusion(plan))
-    yield (
-        "bottleneck",
-        describe_transform_bottleneck(plan) or f"device {plan.bottleneck}, member {plan.bottleneck_member}",
-    )
+    limit = describe_transform_bottleneck(plan) or describe_row_bottleneck(plan)
+    yield "bottleneck", limit or f"device {plan.bottleneck}, member {plan.bottleneck_member}"
     if plan.members_per_row < len(plan.problem.members):
         yield "cascade", f"{format_number(plan.members_per_row)} of {len(plan.problem.members)} members per row"
     if plan.end_to_end_p99_seconds is not None:

@@ -17,6 +17,7 @@ from ensemble_operator.local.planning import PlanningInput, find_best_plans, pre
 from ensemble_operator.local.serving import RuntimeProcess, find_free_port, local_runtime_config
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.exposure import configure_shard_serving
+from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
 from ensemble_operator.planner import Plan
 from ensemble_operator.scoring.runtime_log import LogForwarder
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
@@ -102,12 +103,21 @@ def _plan_provisionally(manifest: Manifest, profiles: Sequence[Path]) -> tuple[P
 
 
 def _solve(prepared: PlanningInput) -> Plan:
-    return find_best_plans(replace(prepared.problem, is_offline=True))[0]
+    spec = prepared.ensemble.spec
+    problem = replace(prepared.problem, is_offline=True)
+    if problem.queue is not None and spec.serving.queue_rows is None:
+        rows = max(problem.queue.rows, _count_long_queue_rows(estimate_tensor_bytes(spec)))
+        problem = replace(problem, queue=replace(problem.queue, rows=rows))
+    return find_best_plans(problem)[0]
+
+
+def _count_long_queue_rows(row_bytes: int) -> int:
+    return min(_QUEUE_ROWS, _QUEUE_BYTES // row_bytes)
 
 
 def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
     """Close all other ports, and lift the limits that protect the latency of online clients."""
-    serving, long_queue = config.serving, min(_QUEUE_ROWS, _QUEUE_BYTES // tensor_bytes(config))
+    serving, long_queue = config.serving, _count_long_queue_rows(tensor_bytes(config))
     changes = {
         "timeout_ms": max(serving.timeout_ms, MAX_DURATION_MS),
         "member_timeout_ms": 1000 * max(serving.patience, _MIN_MEMBER_TIMEOUT_SECONDS),

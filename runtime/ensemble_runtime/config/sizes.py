@@ -47,6 +47,10 @@ REGIONS_BYTES = 2**20
 _SHARD_BATCHES = 4
 """Minimum queue capacity of a shard, in full batches: its head sends several whole batches at once."""
 
+_MIN_WINDOW_ROWS = 16
+_WINDOW_BATCHES = 4
+"""Three batches can be in flight on a GPU, and a fourth is being written or merged."""
+
 _ENTRY = 16
 _RING = 256
 _JOURNAL = 128
@@ -75,9 +79,24 @@ def queue_rows(config: RuntimeConfig) -> int:
     if config.serving.queue_rows:
         return config.serving.queue_rows
     batches = _SHARD_BATCHES * max(cell.batch_size for cell in config.cells) if config.shard else 0
-    row_bytes = tensor_bytes(config)
+    return max(batches, count_default_queue_rows(tensor_bytes(config)))
+
+
+def count_default_queue_rows(row_bytes: int) -> int:
+    """Return the default of `serving.queueRows`, for rows of this many `tensor_bytes`."""
     min_rows = max(1, min(_MIN_QUEUE_ROWS, MAX_ARENA_BYTES // row_bytes))
-    return max(min_rows, batches, min(_MAX_QUEUE_ROWS, DEFAULT_ARENA_BYTES // row_bytes))
+    return max(min_rows, min(_MAX_QUEUE_ROWS, DEFAULT_ARENA_BYTES // row_bytes))
+
+
+def count_window_rows(batch_rows: int, max_rows: int) -> int:
+    """Return the rows that a large item may have in flight.
+
+    Args:
+        batch_rows: The largest sum of the batch sizes of one member's cells.
+        max_rows: The queue capacity. Its last quarter is for items that arrive later.
+    """
+    wanted = max(_MIN_WINDOW_ROWS, _WINDOW_BATCHES * batch_rows)
+    return max(1, min(wanted, max_rows * 3 // 4))
 
 
 def input_mirror_bytes(inputs: Sequence[TensorSpec]) -> int:

@@ -172,13 +172,14 @@ def _canonical_key(problem: Problem) -> Hashable:
         problem.combiner_rate,
         problem.fixed,
         problem.transform,
+        problem.queue,
     )
 
 
 def _exact_key(problem: Problem) -> Hashable:
     """Return a cache key that includes names. Members compare by identity, since repeated requests reuse them."""
     running = frozenset(problem.running.items())
-    settings = problem.objective, problem.open_stages, problem.fixed, problem.transform
+    settings = problem.objective, problem.open_stages, problem.fixed, problem.transform, problem.queue
     return problem.devices, id(problem.members), running, settings
 
 

@@ -30,6 +30,7 @@ from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottle
 from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.services import make_endpoint_url
 from ensemble_operator.planner import Plan
+from ensemble_operator.planner.variants.rows_in_flight import describe_row_bottleneck
 from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 
 ConditionStatus = Literal["True", "False", "Unknown"]
@@ -564,7 +565,8 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
     by_replica = [plan for _, plan in sorted(plans.items())]
     slowest = min(by_replica, key=lambda plan: plan.throughput)
     fastest = max(by_replica, key=lambda plan: plan.throughput)
-    text = describe_transform_bottleneck(slowest) or f"{slowest.bottleneck}: {slowest.bottleneck_member}"
+    stage = describe_transform_bottleneck(slowest) or describe_row_bottleneck(slowest)
+    text = stage or f"{slowest.bottleneck}: {slowest.bottleneck_member}"
     transform = slowest.transform
     if transform is not None and transform.stage.seconds is None:
         text += f"; transform {transform.stage.name} is not profiled, and `rate` counts {slowest.unit}"

@@ -47,6 +47,8 @@ class Plan:
     """Goodput only: the highest arrival rate, in rows per second, that meets the objective's p99."""
     fewest_devices: int | None = None
     """FewestDevices only: a lower bound on the number of devices that sustain the rate."""
+    limiting_rows: int | None = None
+    """The number of rows in flight, if they limit `rate` and the devices do not."""
     posed: Problem | None = dataclasses.field(default=None, compare=False, repr=False)
     """The planner's input. `problem` differs from it by the chosen fused groups, device pairs and cascade stages."""
 
@@ -206,6 +208,8 @@ class Plan:
         document: dict[str, Any] = {"digest": self.digest}
         document |= {name: round_off_noise(value) for name, value in figures.items() if value is not None}
         document["bottleneck"] = {"device": self.bottleneck, "member": self.bottleneck_member}
+        if self.limiting_rows is not None:
+            document["bottleneck"]["rowsInFlight"] = self.limiting_rows
         transform = self.transform
         if transform is not None:
             document |= {"unit": self.unit, "transform": transform.document()}

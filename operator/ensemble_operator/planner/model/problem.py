@@ -48,6 +48,17 @@ class OpenStages:
 
 
 @dataclass(frozen=True, slots=True)
+class RowQueue:
+    """The runtime's queue, which limits the rows in flight (see `variants.rows_in_flight`)."""
+
+    rows: int
+    """The capacity of one gateway's queue."""
+    gateways: int = 1
+    is_ordered: bool = False
+    """Whether an item has several rows, whose outputs are merged in order."""
+
+
+@dataclass(frozen=True, slots=True)
 class Problem:
     """The devices (rows) and members (columns) of the allocation matrix, and the objective."""
 
@@ -86,6 +97,8 @@ class Problem:
     """
     transform: TransformStage | None = None
     """The ensemble's transforms. The rest of the problem, including the objective, counts the members' rows."""
+    queue: RowQueue | None = None
+    """Without a queue, any number of rows may be in flight."""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.devices) <= MAX_DEVICES:

@@ -10,13 +10,12 @@ import math
 from collections import Counter
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.sizes import count_window_rows
 from ensemble_runtime.dispatch.stage.tasks import BULK_ROWS, Chunk, Task
 
 OVERTAKING_PRIORITY = 2**31 - 1
 """The lowest priority, which still goes before rows without one."""
 
-_BATCHES_PER_CELL = 4
-"""Three batches can be in flight on a GPU, and a fourth is being written or merged."""
 _CHUNKS_PER_WINDOW = 4
 _MAX_CHUNK_BYTES = 2**24
 """A worker holds one chunk for each item in its own memory."""
@@ -32,8 +31,7 @@ class RowWindow:
         batch_rows = Counter[str]()
         for cell in config.cells:
             batch_rows[cell.member] += cell.batch_size
-        wanted = max(BULK_ROWS, _BATCHES_PER_CELL * max(batch_rows.values()))
-        self.size = max(1, min(wanted, max_rows * 3 // 4))  # the last quarter is for items that arrive later
+        self.size = count_window_rows(max(batch_rows.values()), max_rows)
         row_bytes = sum(spec.row_bytes for spec in config.inputs)
         self.chunk_rows = max(1, min(self.size // _CHUNKS_PER_WINDOW, _MAX_CHUNK_BYTES // row_bytes))
         """The most rows of an item in one lease."""
