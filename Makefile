@@ -230,6 +230,13 @@ bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of re
 bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's promise
 	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
+.PHONY: bench-more-devices bench-imagenet
+bench-more-devices: $(DEV_READY) ## Scans, photos and rows with and without simulated devices that are up to 1,000 times slower
+	$(BIN)/python -m benchmarks.planner.more_devices $(ARGS)
+
+bench-imagenet: $(DEV_READY) ## Twelve ImageNet classifiers on four simulated GPUs, with JPEG photos, beside the plan
+	$(BIN)/python -m benchmarks.workloads.imagenet $(ARGS)
+
 bench-memory: $(DEV_READY) ## Memory of each further cell
 	$(BIN)/python -m benchmarks.serving.memory $(ARGS)
 

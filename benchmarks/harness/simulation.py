@@ -1,0 +1,82 @@
+"""Ensembles on simulated devices: their plans, as `ensemblectl up` makes them, and clients for slow requests."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import yaml
+
+from benchmarks.harness.load import Target
+from benchmarks.harness.servers import ask
+from benchmarks.harness.serving import PATIENCE
+from ensemble_operator.api.ensemble import API_VERSION
+from ensemble_operator.data.sample import SampleFile
+from ensemble_operator.local.planning import prepare_planning
+from ensemble_operator.local.serving import local_runtime_config
+from ensemble_operator.planner import Plan, make_plan
+from ensemble_runtime.config import Listen, RuntimeConfig
+
+Document = dict[str, Any]
+NAME = "simulated"
+
+
+def declare_member(name: str, batch_sizes: Sequence[int], **fields: object) -> Document:
+    """Return a member for simulated devices, which load no file."""
+    model = {"uri": f"file:///{name}.onnx", "format": "ONNX", "sha256": _hash_name(name)}
+    return {"name": name, "model": model, "batchSizes": list(batch_sizes), **fields}
+
+
+def declare_profile(member: str, device_type: str, seconds: Mapping[int, float]) -> Document:
+    """Return the ModelProfile of a member, from its seconds by batch size."""
+    points = [{"batchSize": size, "seconds": value, "memoryMib": 2048} for size, value in seconds.items()]
+    spec = {"model": {"sha256": _hash_name(member)}, "deviceType": device_type, "points": points}
+    return _build_object("ModelProfile", f"{member}-{device_type}", spec)
+
+
+def plan_simulated(
+    spec: Document, profiles: Sequence[Document], data: SampleFile | None = None
+) -> tuple[Plan, RuntimeConfig]:
+    """Plan an ensemble named `NAME`. Its transforms are profiled on `data`, or on a synthetic item."""
+    with TemporaryDirectory() as folder:
+        manifest = Path(folder) / "ensemble.yaml"
+        manifest.write_text(yaml.safe_dump_all([_build_object("InferenceEnsemble", NAME, spec), *profiles]))
+        prepared = prepare_planning(manifest, [], data=data)
+    plan = make_plan(prepared.problem)
+    return plan, local_runtime_config(prepared, plan, Listen())
+
+
+def measure_request_rate(targets: Sequence[Target], clients: int, seconds: float, warm_up_seconds: float) -> float:
+    """Return the requests per second of clients that send the targets in turn, each with one request in flight.
+
+    A request counts with the part of its duration that is in the measured period, so a few long ones suffice.
+    """
+    start = time.monotonic() + warm_up_seconds
+    end = start + seconds
+
+    def run_client(_: int) -> float:
+        requests = 0.0
+        endless = itertools.cycle(targets)
+        while (sent := time.monotonic()) < end:
+            ask(next(endless), PATIENCE)
+            received = time.monotonic()
+            measured_seconds = max(0.0, min(received, end) - max(sent, start))
+            requests += measured_seconds / (received - sent)
+        return requests
+
+    with ThreadPoolExecutor(clients) as pool:
+        return sum(pool.map(run_client, range(clients))) / seconds
+
+
+def _hash_name(name: str) -> str:
+    return hashlib.sha256(name.encode()).hexdigest()
+
+
+def _build_object(kind: str, name: str, spec: Document) -> Document:
+    return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec}
