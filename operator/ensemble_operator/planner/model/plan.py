@@ -47,10 +47,10 @@ class Plan:
     """Goodput only: the highest arrival rate, in rows per second, that meets the objective's p99."""
     fewest_devices: int | None = None
     """FewestDevices only: a lower bound on the number of devices that sustain the rate."""
-    limiting_rows: int | None = None
-    """The number of rows in flight, if they limit `rate` and the devices do not."""
     posed: Problem | None = dataclasses.field(default=None, compare=False, repr=False)
     """The planner's input. `problem` differs from it by the chosen fused groups, device pairs and cascade stages."""
+    limiting_rows: int | None = None
+    """The number of rows in flight, if they limit `rate` and the devices do not."""
 
     @property
     def open_problem(self) -> Problem:

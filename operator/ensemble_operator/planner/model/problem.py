@@ -90,13 +90,13 @@ class Problem:
     """Evaluate the running cells without searching for another plan."""
     is_offline: bool = False
     """Whether the plan is for batch inference, where fusion may slow single rows."""
+    transform: TransformStage | None = None
+    """The ensemble's transforms. The rest of the problem, including the objective, counts the members' rows."""
     combiner_rate: float | None = None
     """If each item has many rows with large outputs: the rows per second that the combiner sustains without fusion.
 
     A fused plan that reaches this rate is preferred, and it may slow single rows.
     """
-    transform: TransformStage | None = None
-    """The ensemble's transforms. The rest of the problem, including the objective, counts the members' rows."""
     queue: RowQueue | None = None
     """Without a queue, any number of rows may be in flight."""
 
