@@ -75,7 +75,7 @@ def ensure_row_independence(
     if artifacts.read(name) is not None:
         cache[_BATCH_SIZE_KEY] = 0
         return model
-    if cache.is_postponed() and _is_single_row_slow(model, inputs):
+    if cache.is_postponed() and _is_single_row_slow(model, inputs, _SLOW_ROW_SECONDS):
         # Single rows cannot interact, and batches would gain little. The model is probed when it is autotuned.
         return FixedBatchModel(model, 1)
     found = _probe_row_independence(member, model, inputs, device)
@@ -94,7 +94,7 @@ def copy_row_independence(cache: TuningCache) -> TuningCache:
     return copy
 
 
-def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], seconds: float = _SLOW_ROW_SECONDS) -> bool:
+def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], seconds: float) -> bool:
     """Return whether the model accepts one row, and takes so long for it that the probe would delay the start."""
     random = np.random.default_rng(1)
     row = [random_rows(spec, 1, _PROBE_LENGTH, random) for spec in inputs]

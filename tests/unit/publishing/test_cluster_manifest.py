@@ -41,6 +41,7 @@ NOT_UPLOADED = {
     "VolumeMount.mount_path": "within a pod",
     "VolumeMount.sub_path": "within a pod",
     "TransformSpec.files": "holds TransformFiles",
+    "NnUNetOptions.channels_in_one_file": "a Boolean",
 }
 
 
