@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import io
 import json
 import math
 import os
@@ -12,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tarfile
 import tempfile
 import time
 import tomllib
@@ -130,8 +128,8 @@ def export_commit(commit: str, folder: Path) -> Path:
     done = subprocess.run(command, capture_output=True)
     if done.returncode:
         raise RuntimeError(done.stderr.decode().strip())
-    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-        archive.extractall(folder, filter="data")
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=done.stdout, check=True)
     groups = tomllib.loads((folder / "pyproject.toml").read_text())["project"].get("entry-points", {})
     metadata = folder / "runtime" / "ensemblectl-0.dist-info"  # first on the path, so it hides the installed one
     metadata.mkdir()
