@@ -15,6 +15,7 @@ import select
 import signal
 import socket
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -30,6 +31,9 @@ logger = logging.getLogger(__name__)
 
 _MAX_REQUEST_BYTES = 256
 _MAX_RESPONSE_BYTES = 2**16
+_STARTUP_SECONDS = 120.0
+"""The time for a sidecar to start listening. With its small CPU limit, it often starts after the pod is ready."""
+_RETRY_SECONDS = 0.1
 
 
 @contextmanager
@@ -49,7 +53,7 @@ def prefetch(name: str, source: ModelSource, cache: Path) -> Iterator[None]:
         return
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as reader:
         try:
-            connection.connect(f"\0{address}")
+            _connect(connection, address)
             connection.sendall(f"{name} {source.sha256}\n".encode())
             exit_code, message = json.loads(reader.readline(_MAX_RESPONSE_BYTES))
         except (OSError, ValueError) as error:
@@ -59,6 +63,19 @@ def prefetch(name: str, source: ModelSource, cache: Path) -> Iterator[None]:
         if exit_code:
             raise RestartRequiredError(message)
         yield
+
+
+def _connect(connection: socket.socket, address: str) -> None:
+    """Connect to a sidecar, and wait for it if it is still starting."""
+    deadline = time.monotonic() + _STARTUP_SECONDS
+    while True:
+        try:
+            connection.connect(f"\0{address}")
+            return
+        except ConnectionRefusedError:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(_RETRY_SECONDS)
 
 
 def serve_downloads(config: RuntimeConfig, cache: Path, updates: Path, address: str, file: list[str]) -> None:

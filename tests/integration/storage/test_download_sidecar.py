@@ -9,6 +9,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -44,27 +45,35 @@ class Pod:
     store: Store
     cache: Path
     updates: Path
+    sidecar: subprocess.Popen[str]
 
     def offer(self, file: str) -> None:
         update = Update(current=Version.of(configure("old"), "1"), candidate=Version.of(configure(file), "2"))
         self.updates.write_text(update.model_dump_json())
 
 
-@pytest.fixture(scope="module")
-def pod(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pod]:
-    """A sidecar for the member a and the samples."""
-    folder = tmp_path_factory.mktemp("pod")
+@contextmanager
+def start_pod(folder: Path, address: str) -> Iterator[Pod]:
+    """Start a sidecar for the member a and the samples, without waiting until it listens."""
     (folder / "config.json").write_text(configure("old").model_dump_json())
-    options = ["--cache=cache", "--updates=update.json", f"--address={ADDRESS}", "--file=a", f"--file={SAMPLES_KEY}"]
+    options = ["--cache=cache", "--updates=update.json", f"--address={address}", "--file=a", f"--file={SAMPLES_KEY}"]
     command = [sys.executable, "-m", "ensemble_runtime", "fetch-updates", *options, "config.json"]
     with Store(FILES) as store:
         keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_ENDPOINT_URL": store.url}
         environment = os.environ | keys | {"AWS_EC2_METADATA_DISABLED": "true"}
         with subprocess.Popen(command, cwd=folder, env=environment, stderr=subprocess.PIPE, text=True) as process:
-            assert any("waiting for updates" in line for line in process.stderr)
-            yield Pod(store, folder / "cache", folder / "update.json")
-            process.terminate()
+            try:
+                yield Pod(store, folder / "cache", folder / "update.json", process)
+            finally:
+                process.terminate()
         assert process.returncode == 0
+
+
+@pytest.fixture(scope="module")
+def pod(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pod]:
+    with start_pod(tmp_path_factory.mktemp("pod"), ADDRESS) as started:
+        assert any("waiting for updates" in line for line in started.sidecar.stderr)
+        yield started
 
 
 @pytest.fixture(autouse=True)
@@ -97,3 +106,14 @@ def test_failure_reaches_the_server(pod: Pod, file: str, error: type[Exception])
     source = ModelSource(**locate(file), format="ONNX")
     with pytest.raises(error, match=f"s3://models/{file}"), prefetch("a", source, pod.cache):
         pass
+
+
+def test_update_waits_for_a_sidecar_that_is_still_starting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    address = f"{ADDRESS}-late"
+    monkeypatch.setenv(SIDECARS_VARIABLE, json.dumps({"a": address}))
+    source = ModelSource(**locate("new"), format="ONNX")
+
+    with start_pod(tmp_path, address) as pod:
+        pod.offer("new")
+        with prefetch("a", source, pod.cache):
+            assert is_available_locally(source, pod.cache)

@@ -17,7 +17,7 @@ import pytest
 from ensemble_runtime.config.updates import SIDECARS_VARIABLE, Update, UpdateState, Version
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.storage.cache import fetch_member
-from ensemble_runtime.supervise import updates
+from ensemble_runtime.supervise import download_sidecar, updates
 from support.stepped_pipeline import arena_of, make_config
 
 Scene = tuple[Arena, Callable[..., UpdateState]]
@@ -59,6 +59,7 @@ def test_model_that_does_not_fit_into_memory_needs_a_restart(scene: Scene, monke
 
 def test_model_whose_sidecar_has_ended_needs_a_restart(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     _, apply = scene
+    monkeypatch.setattr(download_sidecar, "_STARTUP_SECONDS", 0.2)
     monkeypatch.setenv(SIDECARS_VARIABLE, json.dumps({"a": f"ended-{uuid.uuid4()}"}))
     state = apply("1", b"new", folder="memory://private")
     assert (state.phase, state.needs_restart) == ("Failed", True)
