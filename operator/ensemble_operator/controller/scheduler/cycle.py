@@ -657,7 +657,7 @@ class _SchedulingCycle:
     def _assign_profiling_devices(self, left: Ledger) -> None:
         """Assign a free device, if there is one, to each missing profile."""
         missing = (profile for decision in self._decisions.values() for profile in decision.profiling.missing)
-        assigner = ProfilingDevices(left, missing)
+        assigner = ProfilingDevices(left, missing, self._pods.list_released_devices())
         constraints: dict[ObjectKey, NodeConstraints] = {}
         for key, decision in self._decisions.items():
             if not (decision.profiling.missing or decision.profiling.background):

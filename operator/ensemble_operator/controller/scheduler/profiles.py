@@ -191,12 +191,19 @@ def find_free_pairs(left: Ledger, constraints: NodeConstraints) -> dict[str, Dev
 class ProfilingDevices:
     """Assigns free devices to profiling pods, one to one."""
 
-    def __init__(self, left: Ledger, missing: Iterable[MissingProfile]) -> None:
-        """Assign from `left`, the devices that are neither allocated nor reserved, for the `missing` profiles."""
+    def __init__(self, left: Ledger, missing: Iterable[MissingProfile], released: Iterable[Device]) -> None:
+        """Prepare the assignments of one cycle.
+
+        Args:
+            left: The devices that are neither allocated nor reserved.
+            missing: The missing profiles of all ensembles.
+            released: The devices of profiling pods that have finished, but have not freed them yet.
+        """
         self._left = left.clone()
         running = (one for one in missing if one.measuring and one.problem is None)
         self._busy_types = {one.key[1] for one in running if not one.is_transform}
         """The device types on which a profiling pod runs or starts, and which therefore become free soon."""
+        self._busy_types.update(device.type for device in released)
         self._chosen: dict[ObjectKey, Device] = {}
         self._pairs: dict[ObjectKey, DevicePair] = {}
 

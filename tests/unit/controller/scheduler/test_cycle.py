@@ -168,6 +168,37 @@ def test_cpu_profiling_waits_for_the_cores_of_other_profiling_pods(scheduler):
     assert [one.device is not None for one in missing] == [True, True, False]
 
 
+def test_cpu_profiling_waits_for_the_cores_of_exiting_profiling_pods(scheduler):
+    members = [{"name": name, "model": {**MODEL, "sha256": name * 64}} for name in "bcd"]
+    body = ensemble(members=members, devices={"kinds": ["CPU"], "max": 1})
+    first_two = decide_on(scheduler, body, small("first")).profiling.missing[:2]
+    profilers = [build_exiting_profiler(body, missing) for missing in first_two]
+    objects = [body, small("first"), *profilers]
+    for name in "bc":
+        measured = profile(digest=name * 64, kind="cpu-1")
+        measured["metadata"]["name"] = name
+        objects.append(measured)
+
+    (waiting,) = decide_on(scheduler, *objects).profiling.missing
+    assert waiting.device is None
+
+    profilers[0]["status"]["phase"] = "Succeeded"
+    (assigned,) = decide_on(scheduler, *objects).profiling.missing
+    assert assigned.device == first_two[0].device
+
+
+def build_exiting_profiler(body, missing):
+    """Return a pod that has delivered a missing profile, and whose end the kubelet has not reported yet."""
+    document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
+    (member,) = [member for member in document.spec.members if member.name == missing.member]
+    pod = build_profiling_objects(document, "uid-digits", member, missing.device, IMAGES, digest=missing.key[0])[-1]
+    pod["metadata"] |= make_object("Pod", pod["metadata"]["name"])["metadata"]
+    pod["spec"]["nodeName"] = missing.device.node
+    exited = {"name": "runtime", "state": {"terminated": {"exitCode": 0}}}
+    pod["status"] = {"phase": "Running", "containerStatuses": [exited]}
+    return pod
+
+
 def test_fusion_costs_are_profiled_in_the_background_one_at_a_time(scheduler):
     """The profiles come from an operator version without fusion."""
     digests = {name: letter * 64 for name, letter in (("a", "a"), ("b", "b"))}
@@ -254,14 +285,7 @@ def profiled_rollout(scheduler):
     objects = [retrained, node("used", 1), *pods]
 
     (missing,) = decide_on(scheduler, *objects, node("spare", 1)).profiling.missing
-    document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, retrained).manifest())
-    (member,) = document.spec.members
-    profiler = build_profiling_objects(document, "uid-digits", member, missing.device, IMAGES, digest=digest)[-1]
-    profiler["metadata"] |= make_object("Pod", profiler["metadata"]["name"])["metadata"]
-    profiler["spec"]["nodeName"] = "spare"
-    exited = {"name": "runtime", "state": {"terminated": {"exitCode": 0}}}
-    profiler["status"] = {"phase": "Running", "containerStatuses": [exited]}
-    return [*objects, profile(digest=digest)], profiler
+    return [*objects, profile(digest=digest)], build_exiting_profiler(retrained, missing)
 
 
 def test_rollout_waits_for_the_device_of_its_last_profiling_pod(scheduler, profiled_rollout):
