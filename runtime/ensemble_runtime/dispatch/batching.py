@@ -66,7 +66,7 @@ _SWEEPS_PER_DEADLINE = 50
 _SAMPLE_SECONDS = 0.25
 """Interval at which a request is sampled to measure each member's agreement with the ensemble."""
 _SAMPLE_BYTES_PER_SECOND = 2**24
-"""Where members are summed, a sample has their own outputs copied too, so the interval grows with their size."""
+"""A sample of summed members also copies their own outputs, so its interval grows with their size."""
 _SHADOW_SHARE = 4
 """A shadow member whose queue holds a quarter of the pipeline is skipped by new requests."""
 _DEAD_COMBINER_GRACE = 1.0

@@ -28,7 +28,7 @@ _CHUNK_BYTES = 2**14
 
 @dataclass(frozen=True)
 class ScanHeader:
-    """What nnU-Net's reader will return for a file. The axes are z, y and x."""
+    """The geometry that nnU-Net's reader will return for a file. The axes are z, y and x."""
 
     size: tuple[int, ...]
     spacing: tuple[float, ...]

@@ -153,7 +153,7 @@ def _reject_input(name: str) -> Iterator[None]:
 
 
 class _ItkWarnings(SimpleITK.LoggerBase):  # type: ignore[misc]
-    """Collects what ITK would print."""
+    """Collects the warnings that ITK would print. The untyped base class dictates the name of the method."""
 
     def __init__(self, warnings: list[str]) -> None:
         super().__init__()
