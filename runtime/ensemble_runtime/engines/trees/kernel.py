@@ -85,11 +85,20 @@ def _step(nodes: Pointer, node: int, bits: Pointer, first_word: int) -> int:
 
 
 @_inline
+def _descend(nodes: Pointer, trees: int, steps: int, bits: Pointer, first_word: int, positions: Pointer) -> None:
+    """Move the position in each tree down by some steps."""
+    for _ in range(steps):
+        for i in range(trees):
+            positions[i] = _step(nodes, positions[i], bits, first_word)
+
+
+@_inline
 def _find_leaves(
     nodes: Pointer,
     first_tree: int,
     trees: int,
     steps: int,
+    max_depth: int,
     bits: Pointer,
     first_word: int,
     active: Pointer,
@@ -99,14 +108,17 @@ def _find_leaves(
 
     All trees take the first `steps` steps. After that, the finished ones are dropped every few steps.
     """
+    if steps == max_depth:  # nearly complete trees, such as XGBoost's, all finish together
+        for i in range(trees):
+            leaves[i] = first_tree + i
+        _descend(nodes, trees, steps, bits, first_word, leaves)
+        return
+
     for i in range(trees):
         active[i] = first_tree + i
-
     remaining = trees
     while remaining:
-        for _ in range(steps - 1):
-            for i in range(remaining):
-                active[i] = _step(nodes, active[i], bits, first_word)
+        _descend(nodes, remaining, steps - 1, bits, first_word, active)
         for i in range(remaining):
             node = _step(nodes, active[i], bits, first_word)
             active[i] = 2 * node + (nodes[2 * node] != 0)  # the lowest bit marks an unfinished tree
@@ -148,6 +160,7 @@ def add_leaves(
     row_words = sizes[5]
     tile_rows = sizes[6]
     steps = sizes[7]
+    max_depth = sizes[8]
 
     first_row = 0
     while first_row < rows:
@@ -162,7 +175,7 @@ def add_leaves(
             trees = blocks[3 * block + 1]
             first_score = blocks[3 * block + 2]
             for row in range(count):
-                _find_leaves(nodes, first_tree, trees, steps, bits, row * row_words, active, leaves)
+                _find_leaves(nodes, first_tree, trees, steps, max_depth, bits, row * row_words, active, leaves)
                 for score in range(leaf_width):
                     total = 0.0
                     for i in range(trees):

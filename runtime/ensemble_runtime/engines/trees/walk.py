@@ -15,7 +15,7 @@ from ensemble_runtime.engines.trees.nodes import HAS_KERNEL, MIN_CACHED_BYTES, N
 
 _WORD_BITS = 32
 _BLOCK_TREES = 64
-_TILE_BYTES = 2**18
+_TILE_BYTES = 2**19
 """The most bytes of split bits that are kept at once, so that they stay in the CPU's cache."""
 _Buffer = ctypes.c_char * 0
 """Passes an array's address faster than `ndarray.ctypes` does."""
@@ -46,6 +46,7 @@ class _Sizes(NamedTuple):
     row_words: int
     tile_rows: int
     median_depth: int
+    max_depth: int
 
 
 class _FeatureLayout(NamedTuple):
@@ -158,6 +159,7 @@ class WalkedForest:
             row_words=splits.row_words,
             tile_rows=max(1, _TILE_BYTES * 8 // (splits.row_words * _WORD_BITS)),
             median_depth=_find_median_depth(nodes),
+            max_depth=len(nodes.list_levels()) - 1,
         )
         # In the order of the kernel's parameters.
         self._tables: dict[str, Array] = {
