@@ -211,9 +211,11 @@ class _UpdateBuilder:
         for name, pod in self.pods.items():
             has = labels.parse_versions(pod.annotations)
             offered = candidate if name in self.ready or has[1] == candidate else ""
+            if has == (version, offered):  # the usual case must not render the configurations
+                continue
             if (place := _locate(pod)) not in self.configs and not place[1]:  # all heads have the same settings
                 place = min(self.configs, default=place)
-            if has == (version, offered) or place not in self.configs:
+            if place not in self.configs:
                 continue
             update = Update(
                 current=Version.of(self.configs[place][1], version),
