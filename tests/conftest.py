@@ -25,6 +25,8 @@ settings.load_profile("ensembles")
 # The workers share the cores. An OpenMP thread that spins at a barrier takes the core from the thread that it waits
 # for, which makes LightGBM, XGBoost and torch many times slower. Child processes inherit the setting.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+# The threads of OpenBLAS spin too, for 2 to the power of this many cycles, after the import and after each call.
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 
 TESTS = Path(__file__).parent
 SERIAL_GROUPS = (
