@@ -50,7 +50,8 @@ def _close(schema: dict[str, Any]) -> None:
 def checked(kubeconform: Path, schemas: Path, objects: list[dict[str, Any]]) -> subprocess.CompletedProcess[str]:
     where = f"{schemas}/{{{{.ResourceKind}}}}-{{{{.Group}}}}-{{{{.ResourceAPIVersion}}}}.json"
     command = [kubeconform, "-strict", "-summary", "-skip", NOT_KUBERNETES, "-schema-location", where, "-"]
-    return subprocess.run(command, input=yaml.safe_dump_all(objects), capture_output=True, text=True, timeout=60)
+    text = yaml.dump_all(objects, Dumper=yaml.CSafeDumper)
+    return subprocess.run(command, input=text, capture_output=True, text=True, timeout=60)
 
 
 @pytest.mark.parametrize("values", VALUES)

@@ -42,7 +42,8 @@ class Helm:
             HelmError: The values are refused.
         """
         text = self("template", release, str(CHART), "--namespace", namespace, *self._values(values))
-        return [found for found in yaml.safe_load_all(text) if found]
+        # The Python loader takes longer to parse the CRDs than Helm takes to render the chart.
+        return [found for found in yaml.load_all(text, yaml.CSafeLoader) if found]
 
     def install(
         self, release: str, namespace: str, values: Mapping[str, Any] | None = None, *, chart: Path = CHART
