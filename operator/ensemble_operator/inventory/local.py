@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import cache
 
 from ensemble_operator.api.ensemble import SimulatedDevices
 from ensemble_operator.inventory.device import Device
@@ -25,6 +26,16 @@ def discover_local_devices(
     """
     (found,) = run_runtime_command(DEVICES, None, "--cores-per-device", str(cores_per_device), tell=tell)
     return tuple(Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local") for d in found)
+
+
+@cache
+def count_local_cores() -> int:
+    """Return the number of usable cores. It is cached, because each discovery starts a process.
+
+    Raises:
+        RuntimeCommandError: Device discovery failed.
+    """
+    return sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
 
 
 def merge_cpu_devices(devices: Sequence[Device], size: int) -> tuple[Device, ...]:

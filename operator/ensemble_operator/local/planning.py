@@ -19,7 +19,12 @@ from ensemble_operator.api.objective import Goal
 from ensemble_operator.data.item_sample import read_item_sample
 from ensemble_operator.data.sample import Sample, SampleFile, read_sample
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices, merge_cpu_devices
+from ensemble_operator.inventory.local import (
+    build_simulated_devices,
+    count_local_cores,
+    discover_local_devices,
+    merge_cpu_devices,
+)
 from ensemble_operator.local.models import (
     apply_length_limits,
     build_request,
@@ -192,8 +197,7 @@ def _add_transforms(
 ) -> PlanningInput:
     """Profile the members on the devices, and add the transforms' profile and the cores that they may use."""
     prepared = profile_on(devices)
-    cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
-    return replace(prepared, profiles=prepared.profiles.merge(transforms), local_cores=cores)
+    return replace(prepared, profiles=prepared.profiles.merge(transforms), local_cores=count_local_cores())
 
 
 def _choose_core_sets(

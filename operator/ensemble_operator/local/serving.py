@@ -18,7 +18,7 @@ from typing import Any, Self
 from ensemble_operator.client.load_generator import Load, generate_load
 from ensemble_operator.client.server import ServedModel, discover_model, get_json, is_ready
 from ensemble_operator.errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
-from ensemble_operator.inventory.local import discover_local_devices
+from ensemble_operator.inventory.local import count_local_cores
 from ensemble_operator.local.models import fetch_missing, members_to_load
 from ensemble_operator.local.planning import PlanningInput
 from ensemble_operator.manifests.exposure import configure_shard_serving
@@ -223,7 +223,7 @@ def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:
 
 def _spare_cores(plan: Plan) -> int:
     """Count the local cores that neither the plan's workers nor the combiner use."""
-    cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
+    cores = count_local_cores()
     return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1
 
 

@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.inventory.device import Device
 from ensemble_operator.local import serving
 from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner.solve import make_plan
-from ensemble_runtime.config import DeviceKind, Listen
+from ensemble_runtime.config import Listen
 
 WORKERS = 4
 """Workers in the plan, each on its own device; the combiner needs one more core."""
@@ -32,11 +31,7 @@ WORKERS = 4
 def test_gateway_count_follows_plan_cores_and_memory(
     manifest: Path, monkeypatch: pytest.MonkeyPatch, cores: int, setting: str, gateways: int
 ) -> None:
-    monkeypatch.setattr(
-        serving,
-        "discover_local_devices",
-        lambda _: tuple(Device(f"cpu{i}", "local", DeviceKind.CPU, "cpu-1", 2**30) for i in range(cores)),
-    )
+    monkeypatch.setattr(serving, "count_local_cores", lambda: cores)
     fast = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
     manifest.write_text(fast.replace("  devices:", f"  {setting}\n  devices:"))
     prepared = prepare_planning(manifest, ())
