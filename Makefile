@@ -24,6 +24,7 @@ REGISTRY ?= localhost
 # tests/compatibility is apart, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
 TESTS := tests/cluster tests/integration tests/smoke tests/unit
 SLOW_TESTS ?= $(TESTS)
+COMPATIBILITY_WORKERS ?= 2
 # The markers of `make test-system`, and those that CI leaves to the scheduled workflow.
 SYSTEM := cluster or browser or proxy or extended
 SCHEDULED := slow or hub
@@ -56,7 +57,7 @@ test-integration: typecheck ## Check types, then run the integration tests and t
 		-m "(integration or lengthy) and not ($(SYSTEM) or $(SCHEDULED))"
 
 test-compatibility: $(DEV_READY) ## Run the quick start with the lowest versions, and on the newest Python (needs PyPI)
-	$(BIN)/pytest tests/compatibility --numprocesses 2 --durations 10 -m "not ($(SCHEDULED))"
+	$(BIN)/pytest tests/compatibility --numprocesses $(COMPATIBILITY_WORKERS) --durations 10 -m "not ($(SCHEDULED))"
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(BIN)/python tests/support/downloads.py system
