@@ -27,6 +27,7 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, UnsupportedBatchError
+from ensemble_runtime.engines.openvino_norms import split_long_sums
 from ensemble_runtime.storage.external_data import external_data_files, has_bytes
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 from ensemble_runtime.util.installation import suggest_extras
@@ -163,6 +164,8 @@ def compile_session(
     else:
         graph = _core().read_model(source)
     del source
+    if compute_type == "f32":
+        split_long_sums(graph, ov.opset13)
     return OpenVinoSession(_core().compile_model(graph, "CPU", settings)) if _add_index_checks(graph) else None
 
 

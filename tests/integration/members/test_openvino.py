@@ -73,6 +73,24 @@ def test_fp32_is_exact(dense, options):
     assert is_openvino(model) and error_of(model, expected) < 1e-5
 
 
+def test_instance_normalization_of_a_large_volume_is_accurate(tmp_path, loaded, spec, monkeypatch):
+    monkeypatch.setattr(openvino, "SMALL_MODEL_BYTES", 0)
+    shape = (2, 64, 96, 80)
+    nodes = [
+        helper.make_node("Conv", ["x", "w"], ["h"]),  # OpenVINO then puts the channels last
+        helper.make_node("InstanceNormalization", ["h", "scale", "bias"], ["y"]),
+    ]
+    weights = {"w": np.eye(2, dtype="f4").reshape(2, 2, 1, 1, 1), "scale": np.ones(2, "f4"), "bias": np.zeros(2, "f4")}
+    path = save_graph(tmp_path / "model", nodes, {"x": (TensorProto.FLOAT, ["n", *shape])}, weights)
+    model = loaded(path, [spec("x", *shape)], [spec("y", *shape)], ONNX)
+    x = np.maximum(np.random.default_rng(0).normal(size=(2, *shape)), 0) + 1
+    axes = (2, 3, 4)
+    expected = (x - x.mean(axes, keepdims=True)) / np.sqrt(x.var(axes, keepdims=True) + 1e-5)
+
+    assert is_openvino(model)
+    np.testing.assert_allclose(unwrap_engine(model).predict([x.astype("f4")])[0], expected, atol=2e-4)
+
+
 def test_fp32_needs_a_clear_gain(dense, timings):
     timings[0] = (1.0, 0.95)
     assert not is_openvino(dense()[0])
