@@ -211,7 +211,7 @@ class _UpdateBuilder:
         for name, pod in self.pods.items():
             has = labels.parse_versions(pod.annotations)
             offered = candidate if name in self.ready or has[1] == candidate else ""
-            if has == (version, offered):  # the usual case must not render the configurations
+            if has == (version, offered):  # checked first, because `self.configs` is expensive to build
                 continue
             if (place := _locate(pod)) not in self.configs and not place[1]:  # all heads have the same settings
                 place = min(self.configs, default=place)
