@@ -47,8 +47,9 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.fileEnding=.png": 5,
     "transforms.options.fileEnding=.bmp": 5,
     "transforms.options.fileEnding=.tif": 5,
+    "serving.predictionLog with transforms": 5,
 }
-"""The first release whose runtime accepts a field of the spec, or values that match a pattern."""
+"""The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 
 
 def list_newer_fields(spec: EnsembleSpec, release: int) -> list[str]:
@@ -58,12 +59,16 @@ def list_newer_fields(spec: EnsembleSpec, release: int) -> list[str]:
     document = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     fields = []
     for field, first_release in NEWER_FIELDS.items():
-        path, _, pattern = field.partition("=")
-        values = _find_values(document, path.split("."))
-        is_used = any(fnmatchcase(str(value), pattern or "*") for value in values)
+        is_used = all(_has_field(document, part) for part in field.split(" with "))
         if is_used and first_release > release:
             fields.append(field)
     return fields
+
+
+def _has_field(document: object, field: str) -> bool:
+    path, _, pattern = field.partition("=")
+    values = _find_values(document, path.split("."))
+    return any(fnmatchcase(str(value), pattern or "*") for value in values)
 
 
 def _find_values(document: object, path: Sequence[str]) -> Iterator[object]:

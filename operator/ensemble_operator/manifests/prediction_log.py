@@ -45,10 +45,13 @@ def list_log_claims(serving: Serving) -> tuple[str, ...]:
     return (log.uri.split("/")[2],) if log is not None and log.uri.startswith("pvc://") else ()
 
 
-def compute_writer_bytes(serving: Serving) -> int:
+def compute_writer_bytes(serving: Serving, *, has_transforms: bool) -> int:
     """Return the memory that the gateways need for logging: the buffer, its encoded copy and the libraries."""
     log = serving.prediction_log
-    return 0 if log is None else serving.gateway_count * (_LIBRARY_MIB + 2 * log.buffer_mib) << 20
+    if log is None:
+        return 0
+    backlog_mib = serving.max_body_mib if has_transforms else 0  # items are kept until they are hashed
+    return serving.gateway_count * (_LIBRARY_MIB + 2 * log.buffer_mib + backlog_mib) << 20
 
 
 def compute_uploader_requests(serving: Serving) -> tuple[int, int]:

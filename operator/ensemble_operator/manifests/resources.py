@@ -134,7 +134,8 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     connections = CONNECTION_BYTES * sum(remote.connections for remote in config.remotes)
     gateways = config.serving.gateway_count
     bodies = gateways * compute_body_bytes(config.serving.max_body_mib, has_transforms=bool(config.transforms))
-    own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + compute_writer_bytes(config.serving)
+    writers = compute_writer_bytes(config.serving, has_transforms=bool(config.transforms))
+    own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + writers
     transform_millis, transform_bytes = _compute_transform_requests(plan) if part.head else (0, 0)
     # No request arrives before the models are loaded, so loading and requests use the same memory.
     transient = max(loading, bodies + transform_bytes)

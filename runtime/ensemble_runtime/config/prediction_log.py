@@ -54,6 +54,11 @@ class PredictionLog(Schema):
         return self
 
 
+def format_input_column(name: str) -> str:
+    """Return the name of the column that holds an input."""
+    return f"input_{name}"
+
+
 def format_output_column(output: str, member: str | None = None) -> str:
     """Return the name of the column that holds a member's output, or the combined output."""
     return f"output_{output}" if member is None else f"output_{output}@{member}"

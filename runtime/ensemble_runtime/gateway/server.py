@@ -149,10 +149,7 @@ async def serve(
     config = pipeline.config
     service = _create_service(pipeline, tables, gateway)
     service.tracer = _create_tracer(config)
-    if config.serving.prediction_log is not None:
-        from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger  # imports PyArrow
-
-        service.prediction_log = PredictionLogger(config, config.serving.prediction_log, service.counters)
+    _start_prediction_log(service, watcher)
     if watcher is not None:
         watcher.attach(service)
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
@@ -189,7 +186,7 @@ async def serve(
         sweeper.cancel()
         refresher.cancel()
         if service.prediction_log is not None:
-            await asyncio.to_thread(service.prediction_log.close, config.serving.drain_ms / 1e3 + 1)
+            await service.prediction_log.close(config.serving.drain_ms / 1e3 + 1)
         if service.tracer is not None:
             await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
 
@@ -213,6 +210,22 @@ def _create_service(pipeline: Pipeline[Any], tables: GatewayTables | None, gatew
 
         return ItemService(pipeline, tables, gateway)
     return InferenceService(pipeline, tables, gateway)
+
+
+def _start_prediction_log(service: InferenceService, watcher: VersionWatcher | None) -> None:
+    config = service.config
+    settings = config.serving.prediction_log
+    if settings is None:
+        return
+    # These modules import PyArrow.
+    from ensemble_runtime.gateway.telemetry.item_log import ItemLogger
+    from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger
+
+    if config.transforms:
+        assert watcher is not None  # it connects the transform stage to the members
+        service.prediction_log = ItemLogger(config, settings, service.counters, watcher.get_current_version)
+    else:
+        service.prediction_log = PredictionLogger(config, settings, service.counters)
 
 
 def _create_tracer(config: RuntimeConfig) -> Tracer | None:

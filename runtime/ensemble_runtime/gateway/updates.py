@@ -12,7 +12,7 @@ from ensemble_runtime.dispatch.stacking import add_stacking
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.gateway_tables import SharedCounters
-from ensemble_runtime.shm.versions import Versions
+from ensemble_runtime.shm.versions import LiveVersion, Versions
 from ensemble_runtime.supervise.training_versions import (
     list_mismatches,
     list_model_sources,
@@ -57,6 +57,10 @@ class VersionWatcher:
         """Catch up. This precedes every submission, so no request gets a version after its successor is reported."""
         if self._sequence[0] != self._versions.sequence:
             self._switch(self._arena.versions.read())
+
+    def get_current_version(self) -> LiveVersion:
+        """Return the version to which `pipeline` belongs."""
+        return self._versions.current
 
     def read_state(self) -> UpdateState | None:
         """Return the state of in-place updates, with the sums of a running analysis."""

@@ -150,6 +150,15 @@ def test_only_the_new_value_of_a_field_needs_the_current_runtime(interpolation: 
     assert not list_newer_fields(spec, CURRENT_RELEASE)
 
 
+def test_a_log_needs_the_current_runtime_only_with_transforms() -> None:
+    log = {"serving": {"predictionLog": {"uri": "s3://bucket/log"}}}
+    photos = {"inputs": IMAGES, "transforms": [{"type": "Photo", "options": {"pixels": "0-1"}}]}
+
+    assert not list_newer_fields(make_ensemble(**log).spec, PREVIOUS)
+    assert not list_newer_fields(make_ensemble(**photos).spec, PREVIOUS)
+    assert list_newer_fields(make_ensemble(**log, **photos).spec, PREVIOUS) == ["serving.predictionLog with transforms"]
+
+
 @pytest.mark.parametrize(("command", "cause"), [("serve", "trainedWith"), ("later-command", "later-command")])
 def test_rejection_by_an_old_pinned_image_has_its_own_reason(
     source: Path, tmp_path: Path, command: str, cause: str

@@ -63,11 +63,6 @@ def test_an_invalid_transform_is_rejected_with_its_field(transform: dict[str, An
     assert f"spec.{field}" in str(caught.value)
 
 
-def test_a_prediction_log_is_rejected() -> None:
-    with pytest.raises(ManifestError, match=r"spec\.serving\.predictionLog"):
-        load_spec(transforms=[declare()], serving={"predictionLog": {"uri": "file:///log"}})
-
-
 def test_every_change_of_a_transform_is_a_new_version_and_needs_a_restart() -> None:
     variants = [
         [declare()],

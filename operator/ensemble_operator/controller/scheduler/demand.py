@@ -241,7 +241,8 @@ def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> tu
     """Return the millicores and bytes that a pod requests for sidecars, logging, transforms and further gateways."""
     (millis, size), serving = demand.injected, demand.spec.serving
     upload_millis, upload_bytes = compute_uploader_requests(serving)
-    millis, size = millis + upload_millis, size + upload_bytes + compute_writer_bytes(serving)
+    writer_bytes = compute_writer_bytes(serving, has_transforms=bool(demand.spec.transforms))
+    millis, size = millis + upload_millis, size + upload_bytes + writer_bytes
     secrets = select_download_secrets(demand.spec, demand.runtime_release)
     download_millis, download_bytes = compute_download_requests(secrets)
     millis += download_millis

@@ -172,9 +172,6 @@ def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
         for index, transform in enumerate(transforms)
         for path, message in _check_transform(transform)
     ]
-    if transforms and ensemble.serving.prediction_log is not None:
-        message = "it records the rows of a request, which with `transforms` are not what the client sent; remove it"
-        errors.append((("serving", "predictionLog"), message))
     errors += check_padding(ensemble.inputs, ensemble.outputs, ensemble.members)
     if errors or not transforms:
         yield from errors

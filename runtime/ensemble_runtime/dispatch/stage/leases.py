@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.transforms.base import Array, Tensors, take_row
 
 _FILE_LENGTH = struct.Struct("<I")
@@ -59,6 +60,8 @@ class ItemLease:
         self.results: dict[int, TaskResult] = {}
         """By the index of the task's first item."""
         self.unknown_categories: dict[str, dict[str, list[int]]] = {}
+        self.on_predicted: Callable[[int, RowLease], None] | None = None
+        """If the transforms keep the outputs: called with each task's first item and its predicted rows."""
         self.is_released = False
         self._signature = signature
         self._is_batched = is_batched

@@ -309,6 +309,8 @@ class StageScheduler:
         if self._has_categories[0]:
             record_unknown_categories(chunk, is_batched=self._is_batched)
         if self._keeps_outputs:
+            if task.job.lease.on_predicted is not None:
+                task.job.lease.on_predicted(task.first_item, chunk.lease)
             self._copy_outputs(chunk, outcome)
             return
         for earliest in task.chunks:

@@ -48,6 +48,7 @@ class ItemEncoder(ResponseEncoder):
         self._media_types = {spec.name: spec.media_types[0] for spec in outputs if spec.is_file and spec.media_types}
         """The media type of each output that is a file."""
         self._has_fixed_shapes = all(spec.fixed and not spec.is_file for spec in outputs)
+        self._has_prediction_log = config.serving.prediction_log is not None
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
         """Return None, because the shapes of the results are only known on completion."""
@@ -59,7 +60,10 @@ class ItemEncoder(ResponseEncoder):
             return super().encode(request, outcome, lease)
         (choice,) = request.outputs
         body = _copy_parts(_read_files(choice, lease))
-        return FileResponse(body, self._media_types[choice.name], self._parameters(request, outcome))
+        parameters = self._parameters(request, outcome)
+        if self._has_prediction_log and request.id:  # the client needs a generated ID to label the request later
+            parameters["id"] = request.id
+        return FileResponse(body, self._media_types[choice.name], parameters)
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """See `ResponseEncoder.needs_thread`."""

@@ -6,6 +6,7 @@ storage drops samples and delays no request.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import threading
@@ -28,7 +29,13 @@ import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
-from ensemble_runtime.config.prediction_log import PredictionLog, format_digest_column, format_output_column
+from ensemble_runtime.config.prediction_log import (
+    PredictionLog,
+    format_digest_column,
+    format_input_column,
+    format_output_column,
+)
+from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
@@ -37,49 +44,86 @@ from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.upload import to_location
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 
-_OBJECT_BYTES = 256
+OBJECT_BYTES = 256
 """An upper bound of the memory that Python needs for an array or a sample, besides its data."""
 _ROW_GROUP_BYTES = 4 << 20
 """The samples to encode at once. Parquet's encoder needs several times their size."""
+
+Column = tuple[str, TensorSpec]
+"""The name and the content of a tensor column."""
+Cells = list[NDArray[Any] | None]
+"""For each tensor column an array (rows, *shape), or None for nulls. A file is one row of bytes."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Sample:
-    """One logged request."""
+class Sample:
+    """One logged request, or one of its items if those may differ in shape."""
 
     id: str
     time_us: int
     version: LiveVersion
     missing: tuple[str, ...]
     rows: int
-    tensors: list[NDArray[Any] | None]
-    """One for each tensor column; None for a member without a result."""
-    size: int
+    tensors: Cells
+    first_row: int = 0
+    """The index of its first row in the request."""
+
+    @property
+    def size(self) -> int:
+        """The memory that it needs in the buffer, in bytes."""
+        repeated = self.rows * (len(self.id) + OBJECT_BYTES)  # every row of the file repeats the request's fields
+        return measure_cells(self.tensors) + repeated
+
+
+def measure_cells(cells: Cells) -> int:
+    """Return the memory that a copy of the arrays needs, in bytes."""
+    return sum([cell.nbytes for cell in cells if cell is not None]) + OBJECT_BYTES * (len(cells) + 1)
+
+
+def copy_cells(cells: Cells) -> Cells:
+    """Return arrays that own their memory."""
+    return [None if cell is None else cell.copy() for cell in cells]
+
+
+def list_output_columns(config: RuntimeConfig) -> list[Column]:
+    """Return the columns of the combined outputs of rows, followed by those of each member."""
+    columns = [(format_output_column(spec.name), spec) for spec in config.combined_outputs]
+    for member in config.members:
+        columns += [(format_output_column(spec.name, member.name), spec) for spec in config.outputs]
+    return columns
+
+
+def view_outputs(config: RuntimeConfig, lease: RowLease) -> Cells:
+    """Return views of the arena for `list_output_columns`."""
+    outputs = range(len(config.outputs))
+    views: Cells = [lease.output(o) for o in outputs]
+    for member, has_result in zip(config.members, lease.find_results(), strict=True):
+        views += [lease.member_output(member.name, o) if has_result else None for o in outputs]
+    return views
 
 
 class PredictionLogger:
-    """The prediction log of one gateway. Apart from `close`, its methods are for the event loop."""
+    """The prediction log of one gateway. Its public methods are for the event loop."""
 
     def __init__(self, config: RuntimeConfig, settings: PredictionLog, counters: RequestCounters) -> None:
         self._config, self._settings, self._count = config, settings, counters.record_logged
         counters.record_lost_samples()
-        self._outputs = range(len(config.outputs))
-        inputs = config.inputs if settings.include_inputs else ()
-        self._input_types = [np.dtype(spec.numpy) for spec in inputs]
-        self._columns = [(format_output_column(spec.name), spec) for spec in config.combined_outputs]
-        self._columns += [(format_output_column(x.name, m.name), x) for m in config.members for x in config.outputs]
-        self._columns += [(f"input_{spec.name}", spec) for spec in inputs]
+        self._columns = self._list_columns()
         self._random = Random()
         self._skip = self._draw_skip()
         self._capacity = settings.buffer_mib << 20
-        self._samples: deque[_Sample] = deque()
+        self._samples: deque[Sample] = deque()
         self._added = self._removed = 0
         """The bytes that have entered and left the buffer. Each has one writer, so no lock is needed."""
         self._wake, self._is_closing = threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="prediction-log", daemon=True)
         self._thread.start()
+
+    def _list_columns(self) -> list[Column]:
+        inputs = self._config.inputs if self._settings.include_inputs else ()
+        return list_output_columns(self._config) + [(format_input_column(spec.name), spec) for spec in inputs]
 
     def should_sample(self) -> bool:
         """Return whether to log the next request."""
@@ -111,43 +155,47 @@ class PredictionLogger:
 
     def _record(self, request_id: str, time_us: int, missing: tuple[str, ...], lease: RowLease) -> None:
         assert lease.version is not None
-        views: list[NDArray[Any] | None] = [lease.output(o) for o in self._outputs]
-        for member, has_result in zip(self._config.members, lease.find_results(), strict=True):
-            views += [lease.member_output(member.name, o) if has_result else None for o in self._outputs]
-        for i, dtype in enumerate(self._input_types):
-            views.append(np.ndarray((lease.rows, *lease.shapes[i]), dtype, lease.input(i)))
-        size = sum([view.nbytes for view in views if view is not None]) + _OBJECT_BYTES * (len(views) + 1)
-        size += lease.rows * (len(request_id) + _OBJECT_BYTES)  # every row of the file repeats the request's fields
-        used = self._added - self._removed + size
-        if used > self._capacity:
+        views = view_outputs(self._config, lease)
+        for i, spec in enumerate(self._config.inputs if self._settings.include_inputs else ()):
+            views.append(np.ndarray((lease.rows, *lease.shapes[i]), spec.numpy, lease.input(i)))
+        sample = Sample(request_id, time_us, lease.version, missing, lease.rows, views)
+        size = sample.size
+        if not self._has_capacity(size):
             self._count("buffer_full", 1)
             return
-        tensors = [None if view is None else view.copy() for view in views]
+        sample.tensors = copy_cells(views)
+        self._append([sample], size)
+
+    def _has_capacity(self, size: int) -> bool:
+        return self._added - self._removed + size <= self._capacity
+
+    def _append(self, samples: list[Sample], size: int) -> None:
+        """Add the samples of one request to the buffer. `size` is the sum of their sizes."""
         self._count("buffered", 1)
         self._added += size
-        self._samples.append(_Sample(request_id, time_us, lease.version, missing, lease.rows, tensors, size))
-        if 2 * used > self._capacity:
+        self._samples.extend(samples)
+        if 2 * (self._added - self._removed) > self._capacity:
             self._wake.set()
 
-    def close(self, timeout: float) -> None:
-        """Write the buffered samples, waiting for at most `timeout` seconds."""
+    async def close(self, seconds: float) -> None:
+        """Write the buffered samples, waiting for at most `seconds`."""
         self._is_closing = True
         self._wake.set()
-        self._thread.join(timeout)
+        await asyncio.to_thread(self._thread.join, seconds)
         if self._thread.is_alive():
-            logger.warning("the prediction log was not written within %g s; its last requests are lost", timeout)
+            logger.warning("the prediction log was not written within %g s; its last requests are lost", seconds)
 
     def _run(self) -> None:
         while not self._is_closing or self._samples:
             self._wake.wait(0 if self._is_closing else self._settings.flush_seconds)
             self._wake.clear()
             if samples := [self._samples.popleft() for _ in range(len(self._samples))]:
-                self._count(self._write(samples), len(samples))
+                self._count(self._write(samples), _count_requests(samples))
                 size = sum(sample.size for sample in samples)
                 del samples
                 self._removed += size
 
-    def _write(self, samples: Sequence[_Sample]) -> str:
+    def _write(self, samples: Sequence[Sample]) -> str:
         """Write one file, and return the result to count its samples under."""
         location, limit = to_location(self._settings.uri), self._settings.max_size_mib
         name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{token_hex(8)}.parquet"
@@ -158,11 +206,11 @@ class PredictionLogger:
                 filesystem, directory = resolve_filesystem(location)
                 publish(filesystem, self._encode(samples), f"{directory.rstrip('/')}/{name}")
         except EnsembleError as error:
-            logger.warning("dropped %d requests of the prediction log: %s", len(samples), error)
+            logger.warning("dropped %d requests of the prediction log: %s", _count_requests(samples), error)
             return "write_failed"
         return "written"
 
-    def _encode(self, samples: Sequence[_Sample]) -> BytesIO:
+    def _encode(self, samples: Sequence[Sample]) -> BytesIO:
         content, tables = BytesIO(), map(self._build_table, _split_row_groups(samples))
         first = next(tables)
         repetitive = [field.name for field in first.schema if field.type == pa.string()]  # floats rarely repeat
@@ -172,17 +220,18 @@ class PredictionLogger:
                 writer.write_table(table)
         return content
 
-    def _build_table(self, samples: Sequence[_Sample]) -> pa.Table:
+    def _build_table(self, samples: Sequence[Sample]) -> pa.Table:
         """Return a table with one row for each row of the requests."""
         rows = np.array([sample.rows for sample in samples])
         owners = np.repeat(np.arange(len(samples)), rows)
+        first_rows = np.array([sample.first_row for sample in samples])
 
         def repeat(values: list[Any], datatype: pa.DataType) -> pa.Array:
             return pa.array(values, datatype).take(owners)
 
         columns = {
             "id": repeat([sample.id for sample in samples], pa.string()),
-            "row": pa.array(np.arange(len(owners)) - (rows.cumsum() - rows)[owners], pa.int32()),
+            "row": pa.array(np.arange(len(owners)) - (rows.cumsum() - rows - first_rows)[owners], pa.int32()),
             "time": repeat([sample.time_us for sample in samples], pa.timestamp("us", "UTC")),
             "ensemble": pa.repeat(self._config.name, len(owners)),
             "revision": repeat([sample.version.id for sample in samples], pa.string()),
@@ -192,11 +241,15 @@ class PredictionLogger:
             tensors = [sample.tensors[c] for sample in samples]
             is_present = np.array([tensor is not None for tensor in tensors])[owners]
             positions = pa.array(is_present.cumsum() - 1, mask=~is_present)
-            columns[name] = _to_nested_lists([x for x in tensors if x is not None], spec).take(positions)
+            columns[name] = _to_arrow([x for x in tensors if x is not None], spec).take(positions)
         for m, member in enumerate(self._config.members):
             digests = [sample.version.config.members[m].model.sha256 for sample in samples]
             columns[format_digest_column(member.name)] = repeat(digests, pa.string())
         return pa.table(columns)
+
+
+def _count_requests(samples: Sequence[Sample]) -> int:
+    return sum(sample.first_row == 0 for sample in samples)
 
 
 def _measure_directory(directory: Path) -> int:
@@ -207,13 +260,19 @@ def _measure_directory(directory: Path) -> int:
     return size
 
 
-def _split_row_groups(samples: Sequence[_Sample]) -> Iterator[Sequence[_Sample]]:
+def _split_row_groups(samples: Sequence[Sample]) -> Iterator[Sequence[Sample]]:
     start = size = 0
     for end, sample in enumerate(samples, 1):
         size += sample.size
         if size >= _ROW_GROUP_BYTES or end == len(samples):
             yield samples[start:end]
             start, size = end, 0
+
+
+def _to_arrow(tensors: Sequence[NDArray[Any]], spec: TensorSpec) -> pa.Array:
+    if isinstance(spec, ItemSpec) and spec.is_file:
+        return pa.array([file.tobytes() for file in tensors], pa.binary())
+    return _to_nested_lists(tensors, spec)
 
 
 def _to_nested_lists(tensors: Sequence[NDArray[Any]], spec: TensorSpec) -> pa.Array:

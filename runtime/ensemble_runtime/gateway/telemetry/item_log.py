@@ -1,0 +1,224 @@
+"""The prediction log of an ensemble with transforms: the items that clients sent, and the results that they received.
+
+A sampled request takes these steps:
+
+1. If the transforms keep the outputs, those of each member are copied when the arena frees the rows.
+2. At its outcome, the request joins the backlog, which keeps its `ItemLease` alive. The response does not wait.
+3. A thread replaces each large value with its digest, and copies the others. Nothing writes the lease any more.
+4. The event loop appends the samples to the buffer, from which `PredictionLogger` writes them.
+
+The backlog holds `serving.maxBodyMib`, or one request of any size. Only the event loop changes it and the counters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.prediction_log import PredictionLog, format_input_column, format_output_column
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
+from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.port import Outcome, RequestOptions
+from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.gateway.telemetry.prediction_log import (
+    OBJECT_BYTES,
+    Cells,
+    Column,
+    PredictionLogger,
+    Sample,
+    copy_cells,
+    list_output_columns,
+    measure_cells,
+    view_outputs,
+)
+from ensemble_runtime.shm.versions import LiveVersion
+
+_MAX_VALUE_BYTES = 256 << 10
+"""The log has only the digest of a larger file or variable-size tensor."""
+
+_DIGEST = TensorSpec(name="digest", datatype=Datatype.BYTES, shape=(), max_bytes=64)
+_FILE = ItemSpec(name="file", datatype=Datatype.BYTES, shape=(), media_types=("application/octet-stream",))
+
+
+class _ValueColumns:
+    """The columns of one input or output. Its spec decides which exist, so that all files have the same schema."""
+
+    def __init__(self, name: str, spec: ItemSpec) -> None:
+        self.spec = spec
+        self._name = name
+        self._file_name = f"file_{name}"
+        self._digest_name = f"sha256_{name}"
+        has_variable_numbers = not spec.fixed and not spec.text
+        self._has_digest = bool(spec.media_types) or has_variable_numbers
+        self.columns: list[Column] = []
+        if not spec.is_file:
+            self.columns.append((name, spec))
+        if spec.media_types:
+            self.columns.append((self._file_name, _FILE))
+        if self._has_digest:
+            self.columns.append((self._digest_name, _DIGEST))
+
+    def fill(self, values: NDArray[Any] | None) -> Cells:
+        """Return the cells for values of the shape (items, *shape), or for an output that was not requested."""
+        if values is None:
+            return [None] * len(self.columns)
+        if not self._has_digest:
+            return [values]
+        cells = {self._digest_name: np.array([_compute_digest(item) for item in values], _DIGEST.numpy)}
+        if values[0].nbytes <= _MAX_VALUE_BYTES:
+            is_file = bool(self.spec.media_types) and values.dtype == np.uint8 and values.ndim == 2
+            cells[self._file_name if is_file else self._name] = values
+        return [cells.get(name) for name, _ in self.columns]
+
+
+def _compute_digest(values: NDArray[Any]) -> str:
+    """Return the SHA-256 digest of a file, or of a tensor's elements in row-major order."""
+    return hashlib.sha256(np.ravel(values).view(np.uint8).data).hexdigest()
+
+
+class _RowOutputs:
+    """Collects the outputs of the ensemble and of each member for one request, whose items are one row each."""
+
+    def __init__(self, config: RuntimeConfig, max_bytes: int) -> None:
+        self._config = config
+        self._remaining_bytes = max_bytes
+        self._copies: dict[int, asyncio.Future[Cells]] = {}
+
+    def watch(self, first_item: int, rows: RowLease) -> None:
+        """Copy the outputs of a task's rows when they are freed, which is after the shadow members."""
+        self._copies[first_item] = asyncio.get_running_loop().create_future()
+        rows.on_free = partial(self._copy, self._copies[first_item])
+
+    def _copy(self, copy: asyncio.Future[Cells], rows: RowLease) -> None:
+        views = view_outputs(self._config, rows)
+        self._remaining_bytes -= measure_cells(views)
+        if not copy.cancelled():
+            copy.set_result(copy_cells(views) if self._remaining_bytes >= 0 else [])
+
+    async def collect(self) -> dict[int, Cells] | None:
+        """Return the cells by each task's first item, or None if they exceed the limit."""
+        cells = {first_item: await copy for first_item, copy in self._copies.items()}
+        return cells if self._remaining_bytes >= 0 else None
+
+
+class ItemLogger(PredictionLogger):
+    """The prediction log of a gateway with transforms. A row of the log is an item."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        settings: PredictionLog,
+        counters: RequestCounters,
+        get_version: Callable[[], LiveVersion],
+    ) -> None:
+        """`get_version` returns the version to which requests are submitted."""
+        signature = config.request_signature
+        self._get_version = get_version
+        self._is_batched = is_batched(config.transforms or ())
+        self._keeps_outputs = keeps_outputs(config)
+        inputs = signature.inputs if settings.include_inputs else ()
+        self._inputs = [_ValueColumns(format_input_column(spec.name), spec) for spec in inputs]
+        results = () if self._keeps_outputs else signature.outputs
+        self._results = [_ValueColumns(format_output_column(spec.name), spec) for spec in results]
+        self._backlog: set[asyncio.Task[None]] = set()
+        self._backlog_bytes = 0
+        self._max_backlog_bytes = config.serving.max_body_mib << 20
+        # The writer's thread would hold large items for as long as the storage is slow.
+        self._executor = ThreadPoolExecutor(1, "prediction-log-items")
+        super().__init__(config, settings, counters)
+
+    def _list_columns(self) -> list[Column]:
+        columns = list_output_columns(self._config) if self._keeps_outputs else []
+        for value in (*self._results, *self._inputs):
+            columns += value.columns
+        return columns
+
+    def watch(
+        self, request_id: str, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
+    ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
+        """See `PredictionLogger.watch`. If a transform merges the outputs, the request runs as any other."""
+        version = self._get_version()
+        row_outputs = _RowOutputs(self._config, self._capacity)
+        if self._keeps_outputs:
+            lease.on_predicted = row_outputs.watch
+            options = replace(options, individually=True)
+
+        def on_outcome(outcome: Outcome) -> None:
+            if outcome.answered:
+                request = Sample(request_id, time.time_ns() // 1000, version, tuple(outcome.missing), lease.rows, [])
+                self._add_to_backlog(request, lease, row_outputs)
+            done(outcome)
+
+        return options, on_outcome
+
+    async def close(self, seconds: float) -> None:
+        """See `PredictionLogger.close`."""
+        deadline = time.monotonic() + seconds
+        if self._backlog:
+            await asyncio.wait(self._backlog, timeout=seconds / 2)  # a stuck shadow must leave time for the writer
+        await super().close(deadline - time.monotonic())
+
+    def _add_to_backlog(self, request: Sample, lease: ItemLease, row_outputs: _RowOutputs) -> None:
+        size = lease.size + sum(result.size + OBJECT_BYTES for result in lease.results.values()) + request.size
+        if self._backlog_bytes and self._backlog_bytes + size > self._max_backlog_bytes:
+            self._count("buffer_full", 1)
+            return
+        self._backlog_bytes += size
+        recording = asyncio.create_task(self._record_items(request, lease, row_outputs, size))
+        self._backlog.add(recording)
+        recording.add_done_callback(self._backlog.discard)
+
+    async def _record_items(self, request: Sample, lease: ItemLease, row_outputs: _RowOutputs, held_bytes: int) -> None:
+        samples: list[Sample] = []
+        size = 0
+        try:
+            row_cells = await row_outputs.collect()
+            if row_cells is not None:
+                build = partial(self._build_samples, request, lease, row_cells)
+                samples, size = await asyncio.get_running_loop().run_in_executor(self._executor, build)
+        finally:
+            self._backlog_bytes -= held_bytes
+        if samples and self._has_capacity(size):
+            self._append(samples, size)
+        else:
+            self._count("buffer_full", 1)
+
+    def _build_samples(
+        self, request: Sample, lease: ItemLease, row_cells: Mapping[int, Cells]
+    ) -> tuple[list[Sample], int]:
+        """Return a sample for each task and their size, or no samples if they exceed the buffer. Runs in a thread."""
+        samples = []
+        size = 0
+        rows = lease.rows if self._is_batched else 1
+        for first_item, inputs in enumerate(lease.list_task_inputs()):
+            views = self._fill_columns(self._results, lease.results[first_item].outputs)
+            views += self._fill_columns(self._inputs, inputs)
+            copied = row_cells.get(first_item, [])
+            sample = replace(request, rows=rows, tensors=copied + views, first_row=first_item)
+            size += sample.size
+            if size > self._capacity:
+                return [], 0
+            sample.tensors = copied + copy_cells(views)  # a view would keep the whole request alive
+            samples.append(sample)
+        return samples, size
+
+    def _fill_columns(self, values: list[_ValueColumns], tensors: Mapping[str, NDArray[Any]]) -> Cells:
+        cells: Cells = []
+        for value in values:
+            tensor = tensors.get(value.spec.name)
+            if tensor is not None and not self._is_batched:
+                tensor = tensor[np.newaxis]
+            cells += value.fill(tensor)
+        return cells
