@@ -23,11 +23,13 @@ from ensemble_operator.data.labels import (
     count_label_columns,
     keep_labelled_rows,
     split_labels,
+    with_item_outputs,
 )
 from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.prediction_log import format_digest_column, format_output_column
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.util.filesystems import resolve_filesystem, storage_errors
@@ -40,7 +42,7 @@ _FINDINGS = {
     "repeatedLabels": "labels that repeat an ID with the same value, and count once",
     "conflictingLabels": "IDs with different labels, which are skipped",
     "unmatchedLabels": "labels whose ID is not in the log",
-    "incompleteRows": "logged rows without the output of every member, which are skipped",
+    "incompleteRows": "logged rows that lack the output of the ensemble or of a member, which are skipped",
     "otherModelRows": "logged rows from another model file of a member, which are skipped",
     "repeatedRows": "logged rows that repeat an ID with the same outputs, and count once",
     "conflictingRows": "IDs that were logged for different requests, which are skipped",
@@ -53,7 +55,7 @@ class JoinedLog:
 
     held_out: HeldOutSet
     outputs: Mapping[str, NDArray[Any]]
-    """The combined outputs by name, and the members' as `<output>@<member>`."""
+    """The combined outputs by name and, unless a transform merges them, the members' as `<output>@<member>`."""
     counts: Mapping[str, int]
     """The logged rows, and the count of each finding."""
 
@@ -75,9 +77,9 @@ def join_log(
     """
     if output.kind in (OutputKind.DETECTION, OutputKind.EMBEDDING):
         raise DataError(f"--log: output '{output.name}' is of kind {output.kind}, which needs --data")
-    spec, found = ensemble.spec, dict[str, list[_Key]]()
+    spec, found = with_item_outputs(ensemble.spec), dict[str, list[_Key]]()
     outputs = [output, *(x for x in spec.outputs if x.of == output.name and x.kind is OutputKind.VARIANCE)]
-    columns = {format_output_column(x.name, name): x for x in outputs for name in (None, *digests)}
+    columns = _list_output_columns(ensemble, outputs, digests)
     all_keys, values, has_rows = _read_labels(labels, text_format, output)
     held_out = keep_labelled_rows(spec, output, {"line": np.arange(len(all_keys))}, values)
     keys, targets = [all_keys[line] for line in held_out.arrays["line"]], np.asarray(held_out.labels)
@@ -97,7 +99,7 @@ def join_log(
     found["otherModelRows"] = [logged[i] for i in np.flatnonzero(wanted & is_complete & ~is_current)]
     usable = np.flatnonzero(wanted & is_complete & is_current)
     arrays = {name: _to_array(table[name].take(usable), name, x) for name, x in columns.items() if len(usable)}
-    own = [array for name, array in arrays.items() if "@" in name]  # the combined output also depends on the weights
+    own = _select_comparable(arrays)
     rows, found["repeatedRows"], found["conflictingRows"] = _deduplicate(
         enumerate(logged[i] for i in usable), lambda i, j: all(_is_close(array[i], array[j]) for array in own)
     )
@@ -112,6 +114,23 @@ def join_log(
         {name.removeprefix(format_output_column("")): array[list(rows.values())] for name, array in arrays.items()},
         {"loggedRows": total} | {name: len(found[name]) for name in _FINDINGS},
     )
+
+
+def _list_output_columns(
+    ensemble: InferenceEnsemble, outputs: Sequence[TensorSpec], members: Iterable[str]
+) -> dict[str, TensorSpec]:
+    """Return the outputs by their columns. The members have none if a transform merges the outputs of rows."""
+    sources = (None, *members) if keeps_outputs(ensemble.spec) else (None,)
+    columns = {}
+    for output in outputs:
+        columns |= {format_output_column(output.name, source): output for source in sources}
+    return columns
+
+
+def _select_comparable(arrays: Mapping[str, NDArray[Any]]) -> list[NDArray[Any]]:
+    """Return the outputs that identify a repeated request: if possible the members', which no weight changes."""
+    of_members = [array for name, array in arrays.items() if "@" in name]
+    return of_members or list(arrays.values())
 
 
 def _read_labels(file: Path, text_format: TextFormat, output: TensorSpec) -> tuple[list[_Key], NDArray[Any], bool]:

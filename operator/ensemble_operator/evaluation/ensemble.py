@@ -129,7 +129,9 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         # Only a cascade needs the members' costs, and profiling them would run the models.
         if not options.write and options.agreement is None:
             cascade = None
-        predictions, counts = _read_log(file, ensemble, evaluated, options, needs_plan=cascade is not None)
+        predictions, counts = _read_log(ensemble, evaluated, options)
+        if cascade is not None:
+            predictions = replace(predictions, plan=_plan_without_cascade(file, options.profiles)[1])
         # The log may have been served with other weights than the manifest's.
         reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
         report = _evaluate(
@@ -185,12 +187,12 @@ def _evaluate_items(
 ) -> tuple[_Predictions, dict[str, Any]]:
     """Evaluate the results of whole items, for transforms that merge the outputs of rows."""
     spec = manifest.ensemble.spec
-    if not isinstance(options.data, Path):
-        raise DataError("--log: a log has no results of single members if a transform merges them; use --data")
     if options.agreement is not None or (options.write and _has_thresholds(spec.combination.cascade)):
         raise DataError("cascade: it decides on rows; tune it with `ensemblectl optimize --search cascade`")
     if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
         raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
+    if not isinstance(options.data, Path):
+        return _evaluate_logged_items(manifest.ensemble, output, options)
     held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
     predictions = _Predictions(*predict_items(manifest, options.profiles, held_out))
     items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
@@ -198,8 +200,25 @@ def _evaluate_items(
     return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
 
 
+def _evaluate_logged_items(
+    ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions
+) -> tuple[_Predictions, dict[str, Any]]:
+    """Score the results as they were served. The server has no result of a single member for a merged item."""
+    logged, counts = _read_log(ensemble, output, options)
+    # The runtime scores an ensemble beside its members, so the results also stand in for one member.
+    spec = with_item_outputs(drop_cascade(ensemble).spec)
+    stand_in = spec.members[0].model_copy(update={"shadow": False, "weight": 1.0})
+    copies = {f"{name}@{stand_in.name}": values for name, values in logged.outputs.items()}
+    predictions = replace(logged, outputs={**logged.outputs, **copies})
+    alone = spec.model_copy(update={"members": (stand_in,)})
+    skipped = {"subsetsSkipped": "the log has no results of single members if a transform merges them; use --data"}
+    report = _evaluate(alone, predictions, None, _parse_metric_option(options), settings={"areItems": True, **skipped})
+    disagreement = {"measure": report["disagreement"]["measure"], "pairs": []}
+    return logged, report | skipped | {"members": [], "disagreement": disagreement, "log": counts}
+
+
 def _read_log(
-    file: Path, ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions, *, needs_plan: bool
+    ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions
 ) -> tuple[_Predictions, Mapping[str, Any]]:
     """Return the logged predictions that have a label, and the counts of the log's rows."""
     import_pyarrow()
@@ -208,8 +227,7 @@ def _read_log(
     labels = Path(options.labels or "")
     digests = _find_digests(ensemble.spec)
     joined = join_log(ensemble, str(options.data), labels, options.reading.text_format, output, digests)
-    plan = _plan_without_cascade(file, options.profiles)[1] if needs_plan else None
-    return _Predictions(joined.held_out, joined.outputs, plan), joined.counts
+    return _Predictions(joined.held_out, joined.outputs, None), joined.counts
 
 
 def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:

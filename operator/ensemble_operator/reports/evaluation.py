@@ -124,6 +124,8 @@ def render_evaluation(report: Report) -> RenderableType:
 def _describe_result(report: Report) -> str:
     """Compare the ensemble with its best member."""
     name, rows = report["measure"], f"{report['rows']:,} rows of output '{report['output']}'"
+    if not report["members"]:  # a log of merged items
+        return f"The ensemble's {_title(report)} is {format_score(name, report['ensemble']['score'])} on {rows}."
     best = (max if _display(name).higher_is_better else min)(report["members"], key=lambda member: member["score"])
     own = format_score(name, best["score"])
     if not report["labelled"]:
@@ -231,10 +233,9 @@ def render_evaluation_html(name: str, report: Report) -> str:
     scores = _scores(report, report["ensemble"]) if report["labelled"] else {}
     summary = figures((_capitalize(_display(key).title), format_score(key, value), "") for key, value in scores.items())
     conclusions = "".join(f"<p>{escape(sentence)}</p>" for sentence in _conclusions(report))
-    sections = [
-        ("Summary", summary + conclusions),
-        ("Members", _scores_chart(report) + _to_html(_members_table(report))),
-    ]
+    sections = [("Summary", summary + conclusions)]
+    if report["members"]:
+        sections.append(("Members", _scores_chart(report) + _to_html(_members_table(report))))
     if report.get("frontier"):
         tables = "".join(_to_html(parts) for parts in (_frontier_table(report), _cascades_table(report)) if parts[2])
         sections.append((f"{_capitalize(_title(report))} by cost", frontier_chart(report) + tables))

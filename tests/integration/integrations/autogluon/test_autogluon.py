@@ -6,16 +6,22 @@ import json
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
+import requests
 import yaml
 
 from support.autogluon_predictors import OLDEST, REQUIREMENT, TRAINING, provide_autogluon, provide_predictor
+from support.fixed_profiles import pin_plan
+from support.testbed.processes import free_ports, wait_for
 
 pytestmark = pytest.mark.timeout(900)
 TOLERANCE = 1e-5
@@ -52,6 +58,23 @@ class Workspace:
         done = self.run("ensemblectl", *arguments, exit_code=exit_code)
         (self.folder / "ensemble.yaml").write_text(done.stdout)
         return (yaml.safe_load(done.stdout) or {}).get("spec", {}), done.stderr
+
+    @contextmanager
+    def serve(self, manifest: Path) -> Iterator[str]:
+        """Run `ensemblectl up`, and yield its URL."""
+        (port,) = free_ports(1)
+        environment = os.environ | {"XDG_CACHE_HOME": str(self.folder / "cache")}
+        command = [provide_autogluon(self.requirement) / "ensemblectl", "up", manifest, "--port", str(port)]
+        log = self.folder / "up.log"
+        with log.open("w") as file:
+            server = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=file, stderr=file)
+        try:
+            wait_for(lambda: server.poll() is not None or "ensemblectl predict" in log.read_text(), "the server", 400)
+            assert server.poll() is None, log.read_text()
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            server.terminate()
+            server.wait(60)
 
     def verify(self, *options: str, exit_code: int = 0) -> str:
         data = ["--data", self.trained / "rows.csv", "--tolerance", str(TOLERANCE)]
@@ -118,6 +141,37 @@ def test_each_problem_type_matches_autogluon(
     _, messages = workspace.init(*(["--model", model] if model else []))
     assert set(list_fallbacks(messages)) <= set(fallbacks)
     workspace.assert_verified()
+
+
+@pytest.mark.slow
+def test_logged_records_of_a_stack_are_evaluated(tmp_path: Path) -> None:
+    model = "LightGBM_BAG_L2"
+    workspace = Workspace(tmp_path, provide_predictor("multiclass"))
+    spec, _ = workspace.init("--model", model)
+    manifest = yaml.safe_load((tmp_path / "ensemble.yaml").read_text())
+    log = {"uri": "file://./log", "sampleRatio": 1, "includeInputs": True}
+    manifest["spec"].setdefault("serving", {})["predictionLog"] = log
+    (tmp_path / "ensemble.yaml").write_text(yaml.safe_dump(manifest))
+    rows = pd.read_csv(workspace.trained / "rows.csv")
+    expected = json.loads((workspace.trained / "expected.json").read_text())["models"][model]
+
+    with workspace.serve(pin_plan(tmp_path / "ensemble.yaml")) as url:
+        records = json.loads(rows.to_json(orient="records", double_precision=15))
+        path = f"/v1/models/{manifest['metadata']['name']}:predict"
+        response = requests.post(url + path, json={"instances": records}, timeout=60)
+        assert response.status_code == 200, response.text
+
+    logged = pd.read_parquet(tmp_path / "log")
+    np.testing.assert_allclose(np.stack(logged["output_probabilities"]), expected["probabilities"], atol=TOLERANCE)
+    numbers = next(x for x in spec["transforms"][0]["options"]["inputs"] if x["datatype"] != "BYTES")
+    np.testing.assert_allclose(np.stack(logged[f"input_{numbers['name']}"]), rows[numbers["columns"]].astype(float))
+
+    labels = pd.DataFrame({"id": response.json()["id"], "row": rows.index, "label": expected["prediction"]})
+    labels.to_csv(tmp_path / "labels.csv", index=False)
+    arguments = ["evaluate", "ensemble.yaml", "--log", "log", "--labels", "labels.csv", "-o", "json"]
+    report = json.loads(workspace.run("ensemblectl", *arguments).stdout)
+    assert (report["rows"], report["ensemble"]["score"]) == (len(rows), 1)
+    assert [member["name"] for member in report["members"]] == [member["name"] for member in spec["members"]]
 
 
 @pytest.mark.slow
