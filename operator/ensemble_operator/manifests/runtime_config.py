@@ -29,6 +29,7 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime import config
 from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Predictions, Remote, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
+from ensemble_runtime.config.stacking import is_stacked
 
 PORT = 8000
 _TIMEOUT_FACTOR = 3
@@ -62,7 +63,7 @@ def build_local_config(
         cells=tuple(_build_cell(*cell, plan) for cell in plan.cells),
         serving=set_transform_workers(_extend_member_timeout(spec.serving, plan), plan),
         listen=listen,
-        folds=split_groups_by_stage(plan.problem.folded, combination),
+        folds=_list_fused_groups(ensemble, plan),
         predicted_rows_per_second=_get_request_rate(plan),
         verification=spec.verification,
     )
@@ -103,7 +104,7 @@ def build_head_config(
         remotes=tuple(remotes),
         serving=configure_head_serving(set_transform_workers(_extend_member_timeout(spec.serving, plan), plan)),
         listen=_ALL_ADDRESSES,
-        folds=split_groups_by_stage(plan.problem.folded, combination),
+        folds=_list_fused_groups(ensemble, plan),
         predicted_rows_per_second=_get_request_rate(plan),
         under_load_requests=_compute_under_load_requests(ensemble, plan),
         verification=resolve_verification_in_pod(spec.verification),
@@ -133,7 +134,7 @@ def build_shard_config(
     spec = ensemble.spec
     present = {name for _, name, _ in part.cells}
     members = [to_runtime_member(member, digests[member.name]) for member in spec.members if member.name in present]
-    folds = split_groups_by_stage(plan.problem.folded, _build_combination(ensemble, plan))
+    folds = _list_fused_groups(ensemble, plan)
     predictions, has_kinds = spec.combination.predictions, any(output.kind for output in spec.outputs)
     # The digests in a samples file cover the ensemble's `predictions`.
     needs_predictions = has_kinds or any(member.classes for member in members) or spec.verification is not None
@@ -179,6 +180,15 @@ def to_runtime_device(device: Device) -> config.Device:
 def _build_combination(ensemble: InferenceEnsemble, plan: Plan) -> Combination:
     weights = {member.name: member.weight for member in ensemble.spec.members}
     return apply_planned_stages(ensemble.spec.combination, weights, plan)
+
+
+def _list_fused_groups(ensemble: InferenceEnsemble, plan: Plan) -> tuple[tuple[str, ...], ...]:
+    """Return the plan's fused groups, without the members that do not run together with the others."""
+    spec = ensemble.spec
+    # A running plan may have fused a member that has become a shadow since.
+    deferred = {member.name for member in spec.members if member.shadow and is_stacked(spec.inputs)}
+    groups = [[name for name in group if name not in deferred] for group in plan.problem.folded]
+    return split_groups_by_stage(groups, _build_combination(ensemble, plan))
 
 
 def _extend_member_timeout(serving: Serving, plan: Plan) -> Serving:

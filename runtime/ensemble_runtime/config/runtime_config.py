@@ -22,6 +22,7 @@ from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
 from ensemble_runtime.config.serving import Serving
+from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (
     MAX_TRANSFORMS,
@@ -284,3 +285,13 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
             yield f"folds[{i}]: members with `columns` or `dropout` cannot be fused"
         if any(set(stage) & set(group) and not set(group) <= set(stage) for stage in stages):
             yield f"folds[{i}]: its members are in different stages of the cascade"
+    yield from _check_fused_shadows(config)
+
+
+def _check_fused_shadows(config: RuntimeConfig) -> Iterator[str]:
+    if not is_stacked(config.inputs):
+        return
+    shadows = {member.name for member in config.members if member.shadow}
+    for i, group in enumerate(config.folds):
+        if shadows.intersection(group):
+            yield f"folds[{i}]: a shadow in a stack runs with the highest level, and cannot be fused"

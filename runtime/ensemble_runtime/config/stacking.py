@@ -1,7 +1,8 @@
 """Stacking with several levels: which inputs the server computes, which members receive them, and their validation.
 
 An input with `stack` holds predictions of lower levels. Such inputs come last, one for each level but the highest. A
-member of level L receives the request's inputs and the first L - 1 stacked inputs.
+member of level L receives the request's inputs and the first L - 1 stacked inputs. A shadow may have any level, but no
+stacked input holds its predictions.
 """
 
 from __future__ import annotations
@@ -32,10 +33,11 @@ def level_inputs(inputs: Sequence[TensorSpec], level: int | None) -> tuple[Tenso
 
 
 def list_levels(members: Sequence[Member]) -> tuple[tuple[str, ...], ...]:
-    """Return the names of the members of each level, from the lowest."""
+    """Return the names of the members of each level, from the lowest. Shadows are left out."""
     highest = max(member.level or 1 for member in members)
+    combined = [member for member in members if not member.shadow]
     levels = range(1, highest + 1)
-    return tuple(tuple(member.name for member in members if (member.level or 1) == level) for level in levels)
+    return tuple(tuple(member.name for member in combined if (member.level or 1) == level) for level in levels)
 
 
 def stacked_output(outputs: Sequence[TensorSpec]) -> int:
@@ -59,7 +61,8 @@ def check_stacking(
     if errors or not is_stacked(inputs):
         return
 
-    yield from _check_settings(members, combination, serving)
+    yield from _check_settings(combination, serving)
+    yield from _check_shadows(inputs, members)
     computed = [spec for spec in outputs if not spec.is_derived]
     output = computed[0] if len(computed) == 1 else None
     if output is None or not _can_stack(output):
@@ -80,14 +83,15 @@ def _check_levels(inputs: Sequence[TensorSpec], members: Sequence[Member]) -> It
     levels = list_levels(members)
     for level, names in enumerate(levels, start=1):
         if not names:
-            yield ("members",), f"no member has level {level}; expected levels from 1 to {len(levels)} without a gap"
+            expected = f"levels from 1 to {len(levels)} without a gap, not counting shadows"
+            yield ("members",), f"no member has level {level}; expected {expected}"
     stacked_count = len(inputs) - first
     if stacked_count != len(levels) - 1:
         expected = f"{len(levels) - 1}: one for each `level` of the members but the highest"
         yield ("inputs",), f"got {stacked_count} inputs with `stack`, expected {expected}"
 
 
-def _check_settings(members: Sequence[Member], combination: Combination, serving: Serving) -> Iterator[FieldError]:
+def _check_settings(combination: Combination, serving: Serving) -> Iterator[FieldError]:
     if combination.cascade is not None:
         yield ("combination", "cascade"), "higher levels need every member below them; remove the cascade"
     if serving.quorum is not None:
@@ -95,9 +99,15 @@ def _check_settings(members: Sequence[Member], combination: Combination, serving
     if rule_traits(combination.rule).per_row:
         remedy = "use WeightedMean, and make the final model a member of the highest level"
         yield ("combination", "rule"), f"rule {combination.rule} cannot combine levels; {remedy}"
-    for i, member in enumerate(members):
-        if member.shadow:
-            yield ("members", i, "shadow"), "an ensemble with levels cannot have shadows; set `weight: 0` instead"
+
+
+def _check_shadows(inputs: Sequence[TensorSpec], members: Sequence[Member]) -> Iterator[FieldError]:
+    for spec in inputs:
+        groups = spec.stack.groups if spec.stack else ()
+        for i, member in enumerate(members):
+            if member.shadow and any(member.name in group for group in groups):
+                message = f"a shadow must not affect the response; remove '{member.name}' from the `stack` of input"
+                yield ("members", i, "shadow"), f"{message} '{spec.name}'"
 
 
 def _can_stack(output: TensorSpec) -> bool:

@@ -264,9 +264,17 @@ class Batcher:
         if not self._pending and not self._priority and not self._subsets.waiting:
             self._loop.call_soon(self._flush)
         if options.only is not None:
-            self._subsets.add(lease, options)
+            self._add_subset_request(lease, options)
         else:
             (self._priority if options.priority > 0 else self._pending).append(lease)
+
+    def _add_subset_request(self, lease: RowLease, options: RequestOptions) -> None:
+        """Add a request for some members. Shadows join it only if it has a combined output to compare them with."""
+        if lease.shadows:
+            joining = lease.shadows if options.computed else ()
+            lease.shadows = [member for member in joining if not self._is_overloaded(member)]
+            self._requests.shadow_remaining[lease.slot] = lease.rows * len(lease.shadows)
+        self._subsets.add(lease, options)
 
     def _can_sample(self, options: RequestOptions) -> bool:
         """Return whether the output of every member of a request will be in the arena, for the agreement metrics."""

@@ -160,7 +160,7 @@ class RowLease:
     version: LiveVersion | None = None
     """The version under which the request was submitted."""
     shadows: Sequence[int] = ()
-    """The shadow members of that version."""
+    """The shadow members of that version that the request is meant for."""
     state: int = FILLING
     answered: bool = False
     """Whether there is a combined output to compare the members with."""

@@ -125,7 +125,7 @@ class RequestOptions:
     outputs: tuple[int, ...] | None = None
     """With transforms: the indices of the request signature's outputs that will be read; None: the default ones."""
     computed: tuple[str, ...] = ()
-    """With `only`: the other members, whose outputs the lease already holds. All are then combined, for a stack."""
+    """With `only`, for a stack: the other members, whose outputs the lease holds. All are combined, and shadows run."""
     request_id: str | None = None
     """With transforms: the client's ID of the request, for warnings about its items."""
 

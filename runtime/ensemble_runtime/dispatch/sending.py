@@ -37,8 +37,8 @@ from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE
 from ensemble_runtime.shm.rings import ENTRY_BYTES, pack_entries
 
 _Ranges = tuple[tuple[int, int], ...]
-_SubsetNames = tuple[tuple[str, ...], tuple[str, ...]]
-"""The members to send a request to, and those that have computed it already."""
+_SubsetNames = tuple[tuple[str, ...], tuple[str, ...], tuple[int, ...]]
+"""The members to send a request to, those that have computed it already, and the indices of the shadows to add."""
 _Batch = tuple[int, Sequence[int], list[RowLease], list[bytes]]
 """The queue, the members that get entries, the requests, and each member's entries."""
 _MAX_CACHED_SUBSETS = 256
@@ -249,8 +249,9 @@ class _MemberSubset:
     """Precomputed data for one subset of the members."""
 
     members: tuple[int, ...]
+    """The members that the outcome waits for."""
     leading: tuple[int, ...]
-    """The members that have their own queue: unfused members and leaders of fused groups."""
+    """The members and shadows that have their own queue: unfused ones, and leaders of fused groups."""
     sizes: tuple[int, ...]
     """The distinct segment sizes of those members."""
     requested_status: NDArray[np.uint8]
@@ -279,7 +280,7 @@ class SubsetRequests:
         """Add a request to the next flush."""
         assert options.only is not None
         queue = HIGH if options.priority > 0 else NORMAL
-        names = (options.only, options.computed)
+        names = (options.only, options.computed, tuple(lease.shadows))
         self.waiting.setdefault((queue, names), []).append((lease, options.row_ranges))
 
     def remove(self, lease: RowLease) -> bool:
@@ -325,14 +326,15 @@ class SubsetRequests:
     def _create_subset(self, names: _SubsetNames) -> _MemberSubset:
         if len(self._subsets) == _MAX_CACHED_SUBSETS:
             self._subsets.clear()
-        requested, computed = names
+        requested, computed, shadows = names
         members = tuple(self._names.index(name) for name in requested)
         leaders = self._arena.geometry.leaders
-        leading = tuple(m for m in members if leaders[m] == m)
+        leading = tuple(m for m in (*members, *shadows) if leaders[m] == m)
         requested_status = np.full((len(self._names), 1), SKIPPED, np.uint8)
         requested_status[[self._names.index(name) for name in computed]] = ARRIVED
         other_status = requested_status.copy()
-        requested_status[list(members)], other_status[list(members)] = 0, ARRIVED
+        requested_status[[*members, *shadows]] = 0
+        other_status[list(members)] = ARRIVED
         subset = _MemberSubset(
             members, leading, tuple({self._sizes[m] for m in leading}), requested_status, other_status
         )

@@ -26,6 +26,8 @@ class StackedPipeline:
     """A `port.Pipeline` that submits each lease once for every level.
 
     The members' outputs stay in the arena, and the combiner combines all of them when the last level has reported.
+    Shadows of all levels run with the last one. A lease is submitted again only when no member holds its rows, so an
+    earlier start would make the response wait for them.
     """
 
     def __init__(self, pipeline: Pipeline[Any]) -> None:

@@ -46,6 +46,7 @@ def test_clients_do_not_send_stacked_inputs() -> None:
         ({"members": list_members(top={"level": 3})}, "members: no member has level 2"),
         ({"members": list_members(b={"level": 2})}, "inputs[1].stack: got 'b'"),
         ({"members": list_members(b={"shadow": True})}, "members[1].shadow"),
+        ({"members": list_members(top={"shadow": True})}, "members: no member has level 2"),
         ({"members": list_members(a={"columns": ["level1"]})}, "members[0].columns"),
         ({"inputs": [X, STACKED | {"shape": [2]}]}, "inputs[1].shape"),
         ({"inputs": [X, STACKED | {"datatype": "INT64"}]}, "inputs[1].datatype"),
