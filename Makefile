@@ -124,7 +124,7 @@ crds: $(DEV_READY) ## Generate crds/ and the chart's copy from the manifest's mo
 	$(BIN)/python -m ensemble_operator.cli.crd_files
 	$(BIN)/python -m ensemble_operator.cli.crd_files charts/ensembles/files/crds
 
-reference: crds ## Generate the CRDs and the reference pages for the manifest, the CLI and the Helm values
+reference: crds ## Generate the CRDs and the reference pages
 	$(BIN)/python tools/reference.py
 
 docs: $(DEV_READY) ## Build the documentation site into build/site

@@ -87,6 +87,7 @@ nav:
       - how-to/troubleshooting.md
   - Reference:
       - reference/manifest.md
+      - reference/combinations.md
       - reference/cli.md
       - reference/helm-values.md
       - reference/inference-api.md

@@ -70,8 +70,8 @@ spec:
               reason: FieldValueInvalid
               fieldPath: .serving.quorum.minMembers
             - rule: '!has(self.serving.quorum) || !(self.combination.rule in [''Stacking'', ''Concatenate''])'
-              message: rule Stacking or Concatenate needs the values of every member; remove the quorum, or choose another
-                rule
+              message: a quorum cannot be combined with a rule such as Stacking or Concatenate, because the rule needs the
+                values of every member; remove one of them
               reason: FieldValueInvalid
               fieldPath: .serving.quorum
             - rule: 'self.members.all(m, m.deviceKinds.exists(k, k in (has(self.devices.kinds) ? self.devices.kinds : self.devices.simulated.size()
@@ -80,7 +80,8 @@ spec:
               reason: FieldValueInvalid
               fieldPath: .members
             - rule: self.inputs.all(t, t.shape.all(d, d > 0)) || self.members.all(m, !has(m.partition))
-              message: '`partition`: a member with variable input dimensions cannot be split; remove it, or fix the shapes'
+              message: '`partition` cannot be combined with variable input dimensions, because the two devices exchange numeric
+                tensors of a fixed size; remove one of them'
               reason: FieldValueInvalid
               fieldPath: .members
             - rule: '!has(self.autoscaling) || (has(self.objective.p99Ms) && !has(self.objective.rate))'
@@ -113,7 +114,8 @@ spec:
                   type: object
                   x-kubernetes-validations:
                   - rule: '!has(self.partition) || self.model.format == ''ONNX'''
-                    message: only ONNX models can be split
+                    message: '`partition` cannot be combined with formats other than ONNX, because only ONNX graphs can be
+                      split; remove one of them'
                     reason: FieldValueInvalid
                     fieldPath: .partition
                   - rule: self.model.format != 'Tokenizer'
@@ -133,7 +135,8 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .calibration
                   - rule: '!has(self.prepare) || !has(self.partition)'
-                    message: a member with `prepare` cannot be split; remove one of them
+                    message: '`partition` cannot be combined with `prepare`, because a split model runs without the steps
+                      before and after its graph; remove one of them'
                     reason: FieldValueInvalid
                     fieldPath: .partition
                   - rule: '!has(self.prepare) || !has(self.prepare.secretName) || !has(self.model.secretName) || self.prepare.secretName

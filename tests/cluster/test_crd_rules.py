@@ -141,7 +141,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     (
         {"members": [{**m, "partition": {"objective": "Latency"}} for m in prepared()]},
         "spec.members[0].partition",
-        "cannot be split",
+        "cannot be combined with `prepare`",
     ),
     ({"members": prepared(secretName="t")}, "spec.members[0].prepare.secretName", "`model.secretName`"),
     ({"placement": {"tolerations": [{"value": "v"}]}}, "spec.placement.tolerations[0].key", "Equal needs it"),

@@ -23,12 +23,12 @@ from ensemble_runtime.config import (
     Member,
     ModelSource,
     Name,
-    OutputKind,
     Schema,
     Serving,
     TensorSpec,
 )
 from ensemble_runtime.config.base import Choice, optional
+from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import with_short_labels
@@ -299,10 +299,10 @@ class EnsembleSpec(Schema):
         combined = sum(not member.shadow for member in self.members)
         refuse(
             [
+                *check_exclusions(self),
                 *self._check_combination(evaluated=TO_EVALUATE not in (info.context or ())),
                 *self.serving.contradictions(self.combination.rule, combined),
                 *self._check_devices(),
-                *self._check_partitions(),
             ]
         )
         refuse(check_transforms(self))  # it relies on valid outputs
@@ -330,17 +330,6 @@ class EnsembleSpec(Schema):
             yield ("objective",), "autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`"
         elif self.autoscaling.idle is not None and not allows_cpu:
             yield ("autoscaling", "idle"), "needs CPU in `devices.kinds` and in every member's `deviceKinds`"
-
-    def _check_partitions(self) -> list[tuple[Path, str]]:
-        if any(tensor.text for tensor in (*self.inputs, *self.outputs)):
-            message = "a member with text inputs or outputs cannot be split; remove it"
-        elif any(tensor.kind is OutputKind.DETECTION or tensor.is_derived for tensor in self.outputs):
-            message = "a member with outputs of kind Detection, Label or Uncertainty cannot be split; remove it"
-        elif all(tensor.fixed for tensor in self.inputs):
-            return []
-        else:
-            message = "a member whose inputs have variable dimensions cannot be split; remove it, or fix the shapes"
-        return [(("members", i, "partition"), message) for i, m in enumerate(self.members) if m.partition is not None]
 
 
 class InferenceEnsemble(Schema):

@@ -19,7 +19,7 @@ from ensemble_operator.api.pod_fields import Volume
 from ensemble_operator.api.profile import ModelProfileSpec
 from ensemble_operator.api.rollout import Rollout
 from ensemble_operator.api.schema import Validation
-from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec
+from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec, features
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import builtin_rules
 from ensemble_runtime.config.transforms.spec import TransformFile
@@ -76,6 +76,13 @@ def _immutable(tensors: str) -> Validation:
     )
 
 
+def _excludes(feature: features.Feature, other: features.Feature, rule: str, field: str) -> Validation:
+    """Return a rule that repeats an entry of `features.EXCLUSIONS`, with its message."""
+    exclusion = features.find_exclusion(feature, other)
+    assert exclusion is not None
+    return Validation(rule, exclusion.format_error(), field)
+
+
 def _required_by_goal(goal: str, field: str) -> Validation:
     return Validation(
         f"!has(self.goal) || self.goal != '{goal}' || has(self.{field})",  # an empty default is validated as it is
@@ -130,10 +137,10 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "expected at most the number of members that are not shadows",
             ".serving.quorum.minMembers",
         ),
-        Validation(
+        _excludes(
+            features.QUORUM,
+            features.ALL_MEMBERS_RULE,
             f"!has(self.serving.quorum) || !(self.combination.rule in {_WITHOUT_QUORUM})",
-            f"rule {' or '.join(_WITHOUT_QUORUM)} needs the values of every member; "
-            "remove the quorum, or choose another rule",
             ".serving.quorum",
         ),
         Validation(
@@ -141,9 +148,10 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "a member's deviceKinds and spec.devices have no kind in common; that member could run nowhere",
             ".members",
         ),
-        Validation(
+        _excludes(
+            features.PARTITION,
+            features.VARIABLE_INPUTS,
             "self.inputs.all(t, t.shape.all(d, d > 0)) || self.members.all(m, !has(m.partition))",
-            "`partition`: a member with variable input dimensions cannot be split; remove it, or fix the shapes",
             ".members",
         ),
         Validation(
@@ -155,8 +163,11 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         _immutable("outputs"),
     ),
     MemberSpec: (
-        Validation(
-            "!has(self.partition) || self.model.format == 'ONNX'", "only ONNX models can be split", ".partition"
+        _excludes(
+            features.PARTITION,
+            features.UNSPLITTABLE_FORMAT,
+            "!has(self.partition) || self.model.format == 'ONNX'",
+            ".partition",
         ),
         Validation(
             "self.model.format != 'Tokenizer'",
@@ -178,11 +189,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "required by precision INT8 and by no other; use `ensemblectl optimize`",
             ".calibration",
         ),
-        Validation(
-            "!has(self.prepare) || !has(self.partition)",
-            "a member with `prepare` cannot be split; remove one of them",
-            ".partition",
-        ),
+        _excludes(features.PARTITION, features.PREPARE, "!has(self.prepare) || !has(self.partition)", ".partition"),
         Validation(
             "!has(self.prepare) || !has(self.prepare.secretName) || !has(self.model.secretName) || "
             "self.prepare.secretName == self.model.secretName",

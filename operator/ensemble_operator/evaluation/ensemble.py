@@ -29,6 +29,7 @@ from ensemble_operator.data.labels import (
 from ensemble_operator.data.readers.formats import import_pyarrow
 from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
+from ensemble_operator.evaluation.search_scope import explain_invalid_cascade
 from ensemble_operator.evaluation.stored_outputs import recall_outputs
 from ensemble_operator.evaluation.trials import drop_cascade
 from ensemble_operator.local.measured_plans import load_measured_plan
@@ -47,7 +48,6 @@ from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.commands.evaluation import EvaluationRequest
 from ensemble_runtime.commands.table import EVALUATE
 from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
-from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.stacking import is_stacked
@@ -292,7 +292,7 @@ def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade |
         cascade = (cascade or Cascade()).model_copy(update={"agreement": agreement})
     if cascade is None or not _has_thresholds(cascade):
         return None
-    if error := _cascade_error(spec, cascade):
+    if error := explain_invalid_cascade(spec, cascade):
         raise DataError(f"--agreement: {error}")
     under_load = cascade.under_load.agreement if cascade.under_load else 0
     if cascade.agreement is not None and cascade.agreement <= under_load:
@@ -300,13 +300,6 @@ def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade |
             f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {under_load:g}"
         )
     return cascade
-
-
-def _cascade_error(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
-    """Return the first validation error that this cascade would cause in the spec."""
-    combination = spec.combination.model_copy(update={"cascade": cascade})
-    faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
-    return next((message for _, message in faults), None)
 
 
 def has_tunable_cascade(file: Path) -> bool:
@@ -384,7 +377,7 @@ def _evaluate(
         file = Path(folder) / "arrays.npz"
         write_npz(file, arrays)
         (report,) = run_runtime_command(EVALUATE, parse_request(EvaluationRequest, request | {"arrays": file}))
-    if "cascade" in report and (error := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
+    if "cascade" in report and (error := explain_invalid_cascade(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         report["cascade"]["refused"] = error
     return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
 

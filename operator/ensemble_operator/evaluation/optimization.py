@@ -25,8 +25,7 @@ from ensemble_operator.messages import note
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.commands.evaluation import OptimizationRequest
 from ensemble_runtime.commands.table import OPTIMIZE
-from ensemble_runtime.config import Member
-from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config import Member, features
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 
@@ -97,8 +96,8 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
 def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsemble, Scope | None]:
     ensemble = read_manifest(file, to_evaluate=True).ensemble
     spec = ensemble.spec
-    if is_stacked(spec.inputs):
-        raise DataError("members: optimize runs each member alone, which is impossible for one with a `level` above 1")
+    if conflict := features.explain_exclusion(spec, features.OPTIMIZE):
+        raise DataError(conflict)
     if options.labels is not None and not keeps_outputs(spec):
         raise DataError(
             "--labels: they belong to whole items, and results are compared on the rows that the transforms make; "

@@ -10,6 +10,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.choices import SearchPart
 from ensemble_runtime.config import Cascade, SameAnswer
 from ensemble_runtime.config.combination import check_cascade
+from ensemble_runtime.config.features import CASCADE, explain_exclusion
 from ensemble_runtime.config.rules import rule_traits
 
 
@@ -54,9 +55,16 @@ def _explain_fixed_cascade(spec: EnsembleSpec) -> str:
     cascade = spec.combination.cascade
     if cascade is not None and cascade.under_load is not None:
         return "the thresholds of `underLoad` belong to the manifest's stages"
-    staged = spec.combination.model_copy(update={"cascade": Cascade(same_answer=SameAnswer.ALWAYS)})
-    faults = check_cascade(staged, spec.outputs, spec.members)
-    return next((message.removesuffix("; remove the cascade") for _, message in faults), "")
+    return explain_invalid_cascade(spec, Cascade(same_answer=SameAnswer.ALWAYS)) or ""
+
+
+def explain_invalid_cascade(spec: EnsembleSpec, cascade: Cascade) -> str | None:
+    """Return the first validation error that this cascade would cause in the spec, apart from missing thresholds."""
+    if conflict := explain_exclusion(spec, CASCADE):
+        return conflict
+    combination = spec.combination.model_copy(update={"cascade": cascade})
+    faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
+    return next((message for _, message in faults), None)
 
 
 def _explain_fixed_members(spec: EnsembleSpec, spare_members: int, *, replaces_cascade: bool) -> str:

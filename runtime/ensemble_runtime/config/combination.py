@@ -262,8 +262,6 @@ def check_cascade(
     if cascade is None:
         return
     yield from ((place, message) for message in _check_cascade_outputs(combination, outputs))
-    if shadow := next((member.name for member in members if member.shadow), None):
-        yield place, f"'{shadow}' is a shadow, which predicts every row; remove one of them"
     staged = [name for stage in cascade.stages for name in stage]
     for name in staged:
         if name not in {member.name for member in members}:
@@ -275,13 +273,20 @@ def check_cascade(
     yield from (((*place, "reached"), message) for message in _check_reached(cascade, len(members)))
 
 
-def _check_cascade_outputs(combination: Combination, outputs: Sequence[TensorSpec]) -> Iterator[str]:
-    """Yield the reasons why the rule or the outputs do not support a cascade."""
+def select_cascade_rule(combination: Combination, outputs: Sequence[TensorSpec]) -> str:
+    """Return the rule by whose result a cascade decides."""
+    combined = _list_combined_outputs(outputs)
+    return (combined[0].rule if len(combined) == 1 else None) or combination.rule
+
+
+def _list_combined_outputs(outputs: Sequence[TensorSpec]) -> list[TensorSpec]:
     # A label without a rule of its own follows from the combined scores, and so needs no member.
-    combined = [spec for spec in outputs if not spec.is_derived or spec.rule is not None]
-    rule = (combined[0].rule if len(combined) == 1 else None) or combination.rule
-    if is_installed(rule) and not rule_traits(rule).supports_cascade:
-        yield f"rule {rule} has no bound on the effect of the remaining members; remove the cascade"
+    return [spec for spec in outputs if not spec.is_derived or spec.rule is not None]
+
+
+def _check_cascade_outputs(combination: Combination, outputs: Sequence[TensorSpec]) -> Iterator[str]:
+    """Yield the reasons why the outputs do not support a cascade."""
+    combined = _list_combined_outputs(outputs)
     fitting = [spec for spec in combined if _has_cascade_scores(combination, spec)]
     if len(combined) != 1 or not fitting:
         others = ", ".join(repr(spec.name) for spec in combined if spec not in fitting)
@@ -290,7 +295,7 @@ def _check_cascade_outputs(combination: Combination, outputs: Sequence[TensorSpe
             "expected one output of fixed shape, with scores of two or more classes on its last axis or of kind "
             f"Binary, and only labels that are derived from it{hint}"
         )
-    yield from _check_label_thresholds(rule, outputs)
+    yield from _check_label_thresholds(select_cascade_rule(combination, outputs), outputs)
 
 
 def _check_label_thresholds(rule: str, outputs: Sequence[TensorSpec]) -> Iterator[str]:
@@ -385,8 +390,8 @@ def default_stages(rule: str, weights: Mapping[str, float], costs: Mapping[str, 
 
 def can_cascade(combination: Combination, output: TensorSpec) -> bool:
     """Return whether the rule and this output support a cascade."""
-    staged = combination.model_copy(update={"cascade": Cascade(same_answer=SameAnswer.ALWAYS)})
-    return not any(check_cascade(staged, [output], []))
+    has_bound = rule_traits(select_cascade_rule(combination, [output])).supports_cascade
+    return has_bound and not any(_check_cascade_outputs(combination, [output]))
 
 
 def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
@@ -446,8 +451,6 @@ def _class_count(spec: TensorSpec) -> int | None:
 
 
 def _check_member_classes(member: Member, outputs: Sequence[TensorSpec], combination: Combination) -> Iterator[str]:
-    if member.partition is not None:
-        yield "not mapped for a member with `partition`; remove one of them"
     named = [spec for spec in outputs if spec.classes]
     if not named:
         yield "no output names its classes; list them in the output's `classes`"

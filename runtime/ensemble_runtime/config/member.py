@@ -569,8 +569,6 @@ class Member(Schema):
             raise ValueError(f"`prepare.format`: got {self.prepare.format}, expected ONNX, Python or Tokenizer")
         if None in (self.model.sha256, self.prepare.sha256):
             raise ValueError("`prepare`: needs the digests of both files, `model.sha256` and `prepare.sha256`")
-        if self.partition is not None:
-            raise ValueError("`partition`: a member with `prepare` cannot be split; remove one of them")
         if len({source.secret_name for source in self.sources} - {None}) > 1:
             raise ValueError(
                 "`prepare.secretName`: expected the same as `model.secretName`; one Secret can hold the keys of both"
@@ -581,8 +579,8 @@ class Member(Schema):
     def _check_calibration(self) -> Self:
         if (self.precision is Precision.INT8) is (self.calibration is None):
             raise ValueError("`calibration` is required by precision INT8 and by no other; use `ensemblectl optimize`")
-        if self.calibration is not None and not self.can_quantize:
-            raise ValueError("`precision`: INT8 requires an ONNX model without `partition`")
+        if self.calibration is not None and not format_info(self.model.format).supports_int8:
+            raise ValueError("`precision`: INT8 requires an ONNX model")
         if self.calibration is not None and Calibration.decode(self.calibration).model != self.model.sha256:
             raise ValueError(
                 "`calibration` belongs to another `model.sha256`; remove it and `precision`, and run "
@@ -594,14 +592,4 @@ class Member(Schema):
     def _check_engines(self) -> Self:
         if self.engines is not None and self.model.sha256 is None:
             raise ValueError("`engines`: needs `model.sha256`, because the member's profiles are stored under both")
-        return self
-
-    @model_validator(mode="after")
-    def _check_partition(self) -> Self:
-        if self.partition is not None and not format_info(self.model.format).supports_partitioning:
-            raise ValueError("`partition`: only ONNX models can be split")
-        if self.partition is not None and self.precision is Precision.FP32_STRICT:
-            raise ValueError("`partition`: recurrent layers on a GPU may use TF32; expected precision FP32")
-        if self.partition is not None and self.columns is not None:
-            raise ValueError("`partition`: a member with `columns` cannot be split; remove one of them")
         return self

@@ -261,8 +261,6 @@ def _check_rule(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str,
     if not _supports(rule, spec):
         valid = ", ".join(name for name in builtin_rules(lambda _: True) if _supports(name, spec)) or "none"
         yield "rule", f"rule {rule} cannot combine an output of kind {spec.kind or 'none'}; expected one of: {valid}"
-    elif spec.rule is not None and rule_traits(rule).needs_all_members and ensemble.serving.quorum is not None:
-        yield "rule", f"rule {rule} needs the values of every member; remove `serving.quorum`, or choose another rule"
 
 
 def _supports(rule: str, spec: TensorSpec) -> bool:

@@ -19,6 +19,7 @@ from ensemble_runtime.config.base import (
     optional,
 )
 from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
 from ensemble_runtime.config.serving import Serving
@@ -188,6 +189,7 @@ class RuntimeConfig(Schema):
         if not (combined := len(self.combined_members)):
             raise ValueError("members: every member is a shadow; expected at least one that is combined")
         for path, message in (
+            *check_exclusions(self),
             *check_ensemble(self, is_shard=self.shard is not None),
             *self.serving.contradictions(self.combination.rule, combined),
         ):

@@ -9,7 +9,6 @@ from pydantic import Field, StringConstraints
 
 from ensemble_runtime.config.base import Hosting, ObjectName, Schema, optional
 from ensemble_runtime.config.prediction_log import PredictionLog
-from ensemble_runtime.config.rules import rule_traits
 
 MAX_GATEWAYS = 16
 MAX_TRANSFORM_WORKERS = 256
@@ -190,7 +189,8 @@ class Serving(Schema):
     prediction_log: PredictionLog | None = optional("Log a sample of requests, with each member's output, to Parquet.")
 
     def contradictions(self, rule: str, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
-        """Yield the path and message of each setting that conflicts with the rule or the `combined` member count."""
+        """Yield the path and message of each setting that conflicts with another or the `combined` member count."""
+        del rule  # a released argument; `config.features` has the rules that a quorum excludes
         taken: dict[int, str] = {}
         for name, port in self.ports.items():
             if port in taken:
@@ -199,8 +199,6 @@ class Serving(Schema):
         if (quorum := self.quorum) is None:
             return
         path = ("serving", "quorum")
-        if rule_traits(rule).needs_all_members:
-            yield path, f"rule {rule} needs the values of every member; remove the quorum, or choose another rule"
         if quorum.min_members > combined:
             got = f"got {quorum.min_members}"
             yield (*path, "minMembers"), f"{got}, expected at most {combined}, the number of combined members"

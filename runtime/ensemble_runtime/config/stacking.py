@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from ensemble_runtime.config.base import Datatype, OutputKind
 from ensemble_runtime.config.combination import Combination, FieldError
 from ensemble_runtime.config.member import Member, Stack, TensorSpec
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.serving import Serving
 
 
@@ -53,6 +52,7 @@ def check_stacking(
     serving: Serving,
 ) -> Iterator[FieldError]:
     """Yield the errors in the members' levels and the stacked inputs."""
+    del combination, serving  # released arguments; `config.features` has the settings that levels exclude
     for i, spec in enumerate(outputs):
         if spec.stack is not None:
             yield ("outputs", i, "stack"), "only inputs have this field; remove it"
@@ -61,7 +61,6 @@ def check_stacking(
     if errors or not is_stacked(inputs):
         return
 
-    yield from _check_settings(combination, serving)
     yield from _check_shadows(inputs, members)
     computed = [spec for spec in outputs if not spec.is_derived]
     output = computed[0] if len(computed) == 1 else None
@@ -89,16 +88,6 @@ def _check_levels(inputs: Sequence[TensorSpec], members: Sequence[Member]) -> It
     if stacked_count != len(levels) - 1:
         expected = f"{len(levels) - 1}: one for each `level` of the members but the highest"
         yield ("inputs",), f"got {stacked_count} inputs with `stack`, expected {expected}"
-
-
-def _check_settings(combination: Combination, serving: Serving) -> Iterator[FieldError]:
-    if combination.cascade is not None:
-        yield ("combination", "cascade"), "higher levels need every member below them; remove the cascade"
-    if serving.quorum is not None:
-        yield ("serving", "quorum"), "higher levels need every member below them; remove the quorum"
-    if rule_traits(combination.rule).per_row:
-        remedy = "use WeightedMean, and make the final model a member of the highest level"
-        yield ("combination", "rule"), f"rule {combination.rule} cannot combine levels; {remedy}"
 
 
 def _check_shadows(inputs: Sequence[TensorSpec], members: Sequence[Member]) -> Iterator[FieldError]:
@@ -141,5 +130,3 @@ def _check_member_columns(inputs: Sequence[TensorSpec], members: Sequence[Member
         early = [name for name in member.columns or () if name in withheld]
         if early:
             yield ("members", i, "columns"), f"'{early[0]}' is computed after this member runs; raise its `level`"
-        if member.partition is not None:
-            yield ("members", i, "partition"), "the members of an ensemble with levels cannot be split; remove it"

@@ -240,7 +240,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
             edit("combination", STACKING)(spec),
             edit("serving.quorum", {"minMembers": 1, "deadlineMs": 5})(spec),
         ),
-        "spec.serving.quorum: rule Stacking needs the values of every member",
+        "spec.serving.quorum: a quorum cannot be combined with a rule such as Stacking",
     ),
     "quorum without deadline": (edit("serving.quorum", {"minMembers": 1}), "spec.serving.quorum.deadlineMs: missing"),
     "timeout": (edit("serving.timeoutMs", 0), "spec.serving.timeoutMs: got 0, expected more than 0"),

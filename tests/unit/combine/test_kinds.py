@@ -196,7 +196,7 @@ DETR = {"name": "a", "detection": {"layout": "DETR"}}
         ([output("MeanVariance", 2, rule="Median")], {}, "outputs[0].rule"),
         ([output("Detection", 9, 6, rule="Maximum")], {}, "outputs[0].rule"),
         ([output(None, 9, 6)], {"combination": {"rule": "NMS"}}, "outputs[0].rule"),
-        ([output("Embedding", 3, rule="Concatenate")], QUORUM, "outputs[0].rule"),
+        ([output("Embedding", 3, rule="Concatenate")], QUORUM, "serving.quorum"),
         ([output("MultiLabel", 3)], CASCADE, "combination.cascade"),
         ([output("Segmentation", 3, 4, 4)], CASCADE, "combination.cascade"),
         ([output("Detection", 9, 6)], CASCADE, "combination.cascade"),

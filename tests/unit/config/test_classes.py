@@ -31,7 +31,7 @@ def config(own, classes=("cat", "dog"), *, shape=(2,), **changes):
         (["cat", "cat"], {}, r"members\[0\].classes: 'cat' appears twice"),
         (["cat"], {"classes": ()}, r"members\[0\].classes: no output names"),
         (["cat"], {"combination": {"predictions": "Values"}}, r"members\[0\].classes: 'dog' is missing"),
-        (["dog", "cat"], {"member": {"partition": {"objective": "Latency"}}}, r"members\[0\].classes: not mapped"),
+        (["dog", "cat"], {"member": {"partition": {"objective": "Latency"}}}, r"members\[0\].partition: .*classes"),
         ([], {"shape": (3,)}, r"outputs\[0\].classes: got 2 names"),
         ([], {"shape": ()}, r"outputs\[0\].classes: got 2 names"),
         ([], {"classes": ("cat", "cat")}, r"outputs\[0\].classes: 'cat' appears twice"),

@@ -43,7 +43,7 @@ def test_valid_config_round_trips_through_json() -> None:
         ),
         (
             lambda d: d.update(combination=STACKING, serving={"quorum": {"minMembers": 1, "deadlineMs": 5}}),
-            "serving.quorum: rule Stacking needs the values of every member",
+            "serving.quorum: a quorum cannot be combined with a rule such as Stacking",
         ),
         (lambda d: d["cells"].pop(), "no cell serves b"),
         (lambda d: d["cells"][0].update(device="gpu9"), r"cells\[0\].device: no device is named 'gpu9'"),

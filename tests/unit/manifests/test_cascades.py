@@ -65,12 +65,12 @@ def test_the_runtime_gets_the_stages_that_were_planned() -> None:
 @pytest.mark.parametrize(
     ("spec", "cause"),
     [
-        ({"combination": {"rule": "Median", "cascade": ALWAYS}}, "rule Median has no bound"),
+        ({"combination": {"rule": "Median", "cascade": ALWAYS}}, "the rule has no bound"),
         ({"combination": {"predictions": "Values", "cascade": ALWAYS}}, "expected one output"),
         ({"outputs": [*SCORES, LABEL]}, "remove 'label' from `outputs`"),
         ({"combination": {"cascade": ALWAYS | {"stages": [["one"], ["four"]]}}}, "no member is named 'four'"),
         ({"combination": {"cascade": ALWAYS | {"stages": [["one"], ["one"]]}}}, "expected each member once"),
-        ({"says": {"one": {"shadow": True}}}, "'one' is a shadow"),
+        ({"says": {"one": {"shadow": True}}}, "cannot be combined with shadows"),
         ({"combination": {"cascade": ALWAYS | {"reached": [1]}}}, "got 1 shares, expected 2"),
         ({"combination": {"cascade": ALWAYS | {"stages": [["one"]], "reached": [1]}}}, "each of the 2 stages"),
         ({"combination": {"cascade": ALWAYS | {"reached": [0.5, 0.2]}}}, "start at 1"),
