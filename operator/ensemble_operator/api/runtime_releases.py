@@ -48,6 +48,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.fileEnding=.bmp": 5,
     "transforms.options.fileEnding=.tif": 5,
     "serving.predictionLog with transforms": 5,
+    "members.shadow with inputs.stack": 5,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 
