@@ -28,6 +28,7 @@ from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_runtime.config import OutputKind, Rule, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.errors import DataError
 
 Array = NDArray[Any]
@@ -74,6 +75,12 @@ def explain_missing_subsets(spec: EnsembleSpec, output: TensorSpec) -> str | Non
 def _keep_member(manifest: Manifest, member: MemberSpec) -> Manifest:
     spec = manifest.ensemble.spec
     combination = spec.combination
+    if is_stacked(spec.inputs):  # the member needs the levels below it, so the others stay without a weight
+        weighted = tuple(
+            other.model_copy(update={"weight": float(other.name == member.name)}) for other in spec.members
+        )
+        mean = combination.model_copy(update={"rule": Rule.WEIGHTED_MEAN})
+        return update_spec(manifest, members=weighted, combination=mean)
     traits = rule_traits(combination.rule)
     if traits.needs_all_members or traits.needs_model:
         combination = combination.model_copy(update={"rule": Rule.MEAN, "model": None})
