@@ -860,8 +860,16 @@ def evaluate(
         str | None,
         typer.Option(
             metavar="DIR",
-            help="Instead of --data: the directory or URI of a prediction log. No model runs, and --labels is a table "
+            help="Instead of --data: the directory or URI of a prediction log. --labels is then a table "
             "with the columns `id` and `label`.",
+        ),
+    ] = None,
+    baseline: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="MANIFEST",
+            help="With --log: the manifest that served it. The evaluated ensemble predicts the logged requests, and is "
+            "compared with the logged responses.",
         ),
     ] = None,
     labels: Annotated[
@@ -933,14 +941,18 @@ def evaluate(
 
     if (source := data or log) is None or (data and log):
         raise typer.BadParameter("requires exactly one of them", param_hint="--data or --log")
-    if log and labels is None:
-        raise typer.BadParameter("requires --labels, a table of request IDs and labels", param_hint="--log")
+    if baseline is not None and not log:
+        raise typer.BadParameter("requires --log", param_hint="--baseline")
+    if log and labels is None and baseline is None:
+        raise typer.BadParameter(
+            "requires --labels, a table of request IDs and labels, or --baseline", param_hint="--log"
+        )
     if write and labels is None and agreement is None and not has_tunable_cascade(file):
         raise typer.BadParameter(
             "requires --labels to fit weights, or --agreement to find a cascade", param_hint="--write"
         )
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
-    options = EvaluateOptions(source, labels, reading, profiles or [], agreement, metric, target, write)
+    options = EvaluateOptions(source, labels, reading, profiles or [], agreement, metric, target, write, baseline)
     _select_environment(file, training_env)
     show_evaluation(file, options, html, output)
 

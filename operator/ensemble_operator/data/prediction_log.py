@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,12 @@ from ensemble_operator.data.labels import (
 from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.config.prediction_log import format_digest_column, format_output_column
+from ensemble_runtime.config.prediction_log import (
+    format_digest_column,
+    format_file_column,
+    format_input_column,
+    format_output_column,
+)
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns
@@ -51,13 +56,15 @@ _FINDINGS = {
 
 @dataclass(frozen=True)
 class JoinedLog:
-    """The logged rows that have a label."""
+    """The logged rows that are evaluated: if there are labels, those that have one."""
 
     held_out: HeldOutSet
     outputs: Mapping[str, NDArray[Any]]
     """The combined outputs by name and, unless a transform merges them, the members' as `<output>@<member>`."""
     counts: Mapping[str, int]
     """The logged rows, and the count of each finding."""
+    inputs: pa.Table
+    """The columns that were requested as `inputs`."""
 
 
 def join_log(
@@ -67,6 +74,7 @@ def join_log(
     text_format: TextFormat,
     output: TensorSpec,
     digests: Mapping[str, str | None],
+    inputs: Sequence[str] = (),
 ) -> JoinedLog:
     """Join the labels of an output with the log, and report the rows and labels that are left out.
 
@@ -75,19 +83,17 @@ def join_log(
     Raises:
         EnsembleError: The log or the labels are unreadable or do not match the manifest, or no row has a label.
     """
-    if output.kind in (OutputKind.DETECTION, OutputKind.EMBEDDING):
-        raise DataError(f"--log: output '{output.name}' is of kind {output.kind}, which needs --data")
     spec, found = with_item_outputs(ensemble.spec), dict[str, list[_Key]]()
-    outputs = [output, *(x for x in spec.outputs if x.of == output.name and x.kind is OutputKind.VARIANCE)]
-    columns = _list_output_columns(ensemble, outputs, digests)
+    columns = _list_output_columns(ensemble, output, digests)
     all_keys, values, has_rows = _read_labels(labels, text_format, output)
     held_out = keep_labelled_rows(spec, output, {"line": np.arange(len(all_keys))}, values)
     keys, targets = [all_keys[line] for line in held_out.arrays["line"]], np.asarray(held_out.labels)
     labelled, found["repeatedLabels"], found["conflictingLabels"] = _deduplicate(
         enumerate(keys), lambda i, j: np.array_equal(targets[i], targets[j])
     )
-    digest_columns = map(format_digest_column, digests)
-    table, total = _read_log(log, ensemble.metadata.name, {key[0] for key in keys}, [*columns, *digest_columns])
+    all_columns = [*inputs, *columns, *map(format_digest_column, digests)]
+    ids = pa.array({key[0] for key in keys}, pa.string())
+    table, total = _read_log(log, ensemble.metadata.name, ids, all_columns)
     logged: list[_Key] = list(zip(table["id"].to_pylist(), table["row"].to_pylist(), strict=True))
     if not has_rows and (batch := next((key[0] for key in logged if key[1]), None)):
         raise DataError(f"--labels: request '{batch[:40]}' has several rows; add a column `row` that counts from 0")
@@ -98,7 +104,7 @@ def join_log(
     found["incompleteRows"] = [logged[i] for i in np.flatnonzero(wanted & ~is_complete)]
     found["otherModelRows"] = [logged[i] for i in np.flatnonzero(wanted & is_complete & ~is_current)]
     usable = np.flatnonzero(wanted & is_complete & is_current)
-    arrays = {name: _to_array(table[name].take(usable), name, x) for name, x in columns.items() if len(usable)}
+    arrays = {name: to_array(table[name].take(usable), name, x) for name, x in columns.items() if len(usable)}
     own = _select_comparable(arrays)
     rows, found["repeatedRows"], found["conflictingRows"] = _deduplicate(
         enumerate(logged[i] for i in usable), lambda i, j: all(_is_close(array[i], array[j]) for array in own)
@@ -113,17 +119,46 @@ def join_log(
         replace(held_out, arrays={}, labels=targets[[labelled[key] for key in rows]]),
         {name.removeprefix(format_output_column("")): array[list(rows.values())] for name, array in arrays.items()},
         {"loggedRows": total} | {name: len(found[name]) for name in _FINDINGS},
+        table.select(inputs).take(usable[list(rows.values())]),
     )
 
 
+def read_unlabelled_log(
+    ensemble: InferenceEnsemble, log: str, output: TensorSpec, digests: Mapping[str, str | None], inputs: Sequence[str]
+) -> JoinedLog:
+    """Like `join_log`, for all logged rows. Their IDs do not matter."""
+    columns = _list_output_columns(ensemble, output, digests)
+    all_columns = [*inputs, *columns, *map(format_digest_column, digests)]
+    table, total = _read_log(log, ensemble.metadata.name, None, all_columns)
+    is_complete = np.logical_and.reduce([table[name].is_valid().to_numpy() for name in columns])
+    is_current = _match_models(table, digests)
+    counts = {"incompleteRows": int((~is_complete).sum()), "otherModelRows": int((is_complete & ~is_current).sum())}
+    for finding, count in counts.items():
+        if count:
+            note(f"{_FINDINGS[finding]}: {count:,}")
+    usable = table.filter(is_complete & is_current)
+    if not len(usable):
+        raise DataError(
+            f"--log: {log} has no complete row from the manifest's models; use the manifest that was served"
+        )
+    outputs = {}
+    for name, spec in columns.items():
+        outputs[name.removeprefix(format_output_column(""))] = to_array(usable[name], name, spec)
+    return JoinedLog(HeldOutSet({}, None, True, output), outputs, {"loggedRows": total} | counts, usable.select(inputs))
+
+
 def _list_output_columns(
-    ensemble: InferenceEnsemble, outputs: Sequence[TensorSpec], members: Iterable[str]
+    ensemble: InferenceEnsemble, output: TensorSpec, members: Iterable[str]
 ) -> dict[str, TensorSpec]:
-    """Return the outputs by their columns. The members have none if a transform merges the outputs of rows."""
+    """Return an output and its variance by their columns. The members have none if a transform merges the outputs."""
+    if output.kind in (OutputKind.DETECTION, OutputKind.EMBEDDING):
+        raise DataError(f"--log: output '{output.name}' is of kind {output.kind}, which needs --data")
+    dependents = [spec for spec in with_item_outputs(ensemble.spec).outputs if spec.of == output.name]
+    variances = [spec for spec in dependents if spec.kind is OutputKind.VARIANCE]
     sources = (None, *members) if keeps_outputs(ensemble.spec) else (None,)
     columns = {}
-    for output in outputs:
-        columns |= {format_output_column(output.name, source): output for source in sources}
+    for spec in (output, *variances):
+        columns |= {format_output_column(spec.name, source): spec for source in sources}
     return columns
 
 
@@ -154,10 +189,10 @@ def _read_labels(file: Path, text_format: TextFormat, output: TensorSpec) -> tup
     return list(zip(map(str, table[key].tolist()), map(int, rows), strict=True)), values, row is not None
 
 
-def _read_log(log: str, ensemble: str, ids: Collection[str], columns: Sequence[str]) -> tuple[pa.Table, int]:
-    """Return some columns of the rows with these IDs, oldest first, and the number of all the ensemble's rows."""
+def _read_log(log: str, ensemble: str, ids: pa.Array | None, columns: Sequence[str]) -> tuple[pa.Table, int]:
+    """Return some columns of the rows with these IDs, or of all, oldest first, and the ensemble's row count."""
     filesystem, root = resolve_filesystem(log)
-    wanted, keys, tables, total, size = pa.array(ids, pa.string()), ["id", "row", "time", "ensemble"], [], 0, 0
+    keys, tables, total, size = ["id", "row", "time", "ensemble"], [], 0, 0
     with storage_errors(log):
         paths = [path for path in filesystem.find(root) if path.endswith(".parquet") and Path(path).name[0] != "."]
     for path in paths:
@@ -169,10 +204,10 @@ def _read_log(log: str, ensemble: str, ids: Collection[str], columns: Sequence[s
             table = file.read([name for name in (*keys, *columns) if name in file.schema_arrow.names])
         table = table.filter(pc.equal(table["ensemble"], ensemble))
         if len(table):
-            tables.append(table.filter(pc.is_in(table["id"], wanted)))
+            tables.append(_select_requests(table, ids))
             total, size = total + len(table), size + tables[-1].nbytes
         if size > MAX_OUTPUT_BYTES:
-            raise DataError(f"--log: the labelled rows exceed {MAX_OUTPUT_BYTES >> 30} GiB; use fewer labels")
+            raise DataError(f"--log: the rows exceed {MAX_OUTPUT_BYTES >> 30} GiB; use fewer labels or files")
     if not tables:
         raise DataError(f"--log: {log} has no Parquet file with predictions of the ensemble '{ensemble}'")
     try:
@@ -180,8 +215,17 @@ def _read_log(log: str, ensemble: str, ids: Collection[str], columns: Sequence[s
     except pa.ArrowException as error:
         raise DataError(f"--log: the outputs changed between files; remove the older files: {error}") from error
     if missing := [name for name in columns if name not in table.column_names]:
-        raise DataError(f"--log: {log} has no column '{missing[0]}'; use the manifest that was served")
+        raise DataError(f"--log: {log} has no column '{missing[0]}'; {_suggest_remedy(missing[0])}")
     return table.sort_by("time"), total
+
+
+def _select_requests(table: pa.Table, ids: pa.Array | None) -> pa.Table:
+    return table if ids is None else table.filter(pc.is_in(table["id"], ids))
+
+
+def _suggest_remedy(missing_column: str) -> str:
+    is_input = missing_column.removeprefix(format_file_column("")).startswith(format_input_column(""))
+    return "log with `includeInputs: true`" if is_input else "use the manifest that was served"
 
 
 def _match_models(table: pa.Table, digests: Mapping[str, str | None]) -> NDArray[np.bool_]:
@@ -213,7 +257,7 @@ def _is_close(first: NDArray[Any], second: NDArray[Any]) -> bool:
     return np.allclose(first, second, 1e-3, 1e-5) if first.dtype.kind == "f" else np.array_equal(first, second)
 
 
-def _to_array(column: pa.ChunkedArray, name: str, spec: TensorSpec) -> NDArray[Any]:
+def to_array(column: pa.ChunkedArray, name: str, spec: TensorSpec) -> NDArray[Any]:
     """Convert nested lists into an array (rows, *shape)."""
     shape = [len(column)]
     while pa.types.is_list(column.type):

@@ -27,6 +27,12 @@ from ensemble_operator.data.labels import (
     with_item_outputs,
 )
 from ensemble_operator.data.readers.formats import import_pyarrow
+from ensemble_operator.evaluation.baseline import (
+    Baseline,
+    collect_baseline_arrays,
+    dump_baseline_dependents,
+    read_baseline,
+)
 from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
 from ensemble_operator.evaluation.search_scope import explain_invalid_cascade
@@ -78,6 +84,8 @@ class EvaluateOptions:
     """The output to evaluate, if there are several."""
     write: bool = False
     """Whether `write_evaluation` will follow."""
+    baseline: Path | None = None
+    """The manifest that served the log. The evaluated ensemble then predicts the logged requests, and is compared."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +98,7 @@ class _Predictions:
     """The source of the members' costs, if they are needed."""
     seconds: Mapping[str, float] | None = None
     """Instead of a plan, each member's measured time per row."""
+    baseline: Baseline | None = None
 
 
 @dataclass(frozen=True)
@@ -125,6 +134,11 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
         predictions = _predict_rows(file, ensemble, options.data, options.profiles, held_out)
         report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
+    elif options.baseline is not None:
+        held_out, baseline = _read_logged_requests(ensemble, evaluated, options.baseline, options)
+        prepared, plan = _plan_without_cascade(file, options.profiles)
+        predictions = _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan, baseline=baseline)
+        report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
     else:
         # Only a cascade needs the members' costs, and profiling them would run the models.
         if not options.write and options.agreement is None:
@@ -139,6 +153,8 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         )
         report["log"] = counts
 
+    if predictions.baseline is not None:
+        report["log"] = predictions.baseline.counts
     if report["nanRows"]:
         warn(
             f"{report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
@@ -191,10 +207,14 @@ def _evaluate_items(
         raise DataError("cascade: it decides on rows; tune it with `ensemblectl optimize --search cascade`")
     if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
         raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
-    if not isinstance(options.data, Path):
+    baseline: Baseline | None = None
+    if isinstance(options.data, Path):
+        held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
+    elif options.baseline is not None:
+        held_out, baseline = _read_logged_requests(manifest.ensemble, output, options.baseline, options)
+    else:
         return _evaluate_logged_items(manifest.ensemble, output, options)
-    held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
-    predictions = _Predictions(*predict_items(manifest, options.profiles, held_out))
+    predictions = _Predictions(*predict_items(manifest, options.profiles, held_out), baseline=baseline)
     items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
     scored = with_item_outputs(drop_cascade(manifest.ensemble).spec)
     return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
@@ -228,6 +248,14 @@ def _read_log(
     digests = _find_digests(ensemble.spec)
     joined = join_log(ensemble, str(options.data), labels, options.reading.text_format, output, digests)
     return _Predictions(joined.held_out, joined.outputs, None), joined.counts
+
+
+def _read_logged_requests(
+    ensemble: InferenceEnsemble, output: TensorSpec, baseline_file: Path, options: EvaluateOptions
+) -> tuple[HeldOutSet, Baseline]:
+    baseline = read_manifest(baseline_file).ensemble
+    labels = None if options.labels is None else Path(options.labels)
+    return read_baseline(ensemble, output, baseline, str(options.data), labels, options.reading.text_format)
 
 
 def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
@@ -355,6 +383,7 @@ def _evaluate(
     if variance := next((other.name for other in dependents if other.kind is OutputKind.VARIANCE), None):
         arrays["variances"] = result[variance]
         arrays["memberVariances"] = np.stack([result[f"{variance}@{m.name}"] for m in members])
+    arrays |= collect_baseline_arrays(predicted.baseline, output.name, variance, predictions.shape)
     if (targets := held_out.targets(spec, predictions)) is not None:
         arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
         if has_class_scores(spec, output) and targets.shape == predictions.shape[:-1] and output.scores:
@@ -364,6 +393,7 @@ def _evaluate(
     request: dict[str, Any] = {
         "output": dump_config(output),
         "dependents": [dump_config(other) for other in dependents],
+        "baselineDependents": dump_baseline_dependents(predicted.baseline),
         "metric": metric,
         **settings,
         **_skip_subsets_of_stack(spec),

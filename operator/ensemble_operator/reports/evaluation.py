@@ -136,6 +136,7 @@ def _describe_result(report: Report) -> str:
 
 def _conclusions(report: Report) -> Iterator[str]:
     """Yield the conclusions of an evaluation, one paragraph each."""
+    yield from _describe_baseline(report)
     if report.get("nanRows"):
         yield f"Rows with a NaN result are excluded from all scores: {report['nanRows']:,}."
     if has_better_weights(report):
@@ -163,6 +164,25 @@ def _conclusions(report: Report) -> Iterator[str]:
     yield from _describe_cascades(report)
     if any("without" in member for member in report["members"]):
         yield "A score marked ~ is within two standard errors of the full ensemble's."
+
+
+def _describe_baseline(report: Report) -> Iterator[str]:
+    baseline = report.get("baseline")
+    if baseline is None:
+        return
+    measure = baseline["comparison"]["measure"]
+    similarity = format_score(measure, baseline["comparison"]["score"])
+    yield f"Compared with the baseline's logged responses, the ensemble's {get_metric_title(measure)} is {similarity}."
+    if not report["labelled"]:
+        return
+    name = report["measure"]
+    own = report["ensemble"]["score"]
+    is_better = (own > baseline["score"]) == _display(name).higher_is_better
+    verdict = "significantly better" if is_better else "significantly worse"
+    if baseline["withinChance"]:
+        verdict = "not significantly different"
+    scores = f"{format_score(name, own)}, and the baseline's {format_score(name, baseline['score'])}"
+    yield f"Its {_title(report)} is {scores}: the ensemble is {verdict}."
 
 
 def _describe_cascades(report: Report) -> Iterator[str]:

@@ -24,10 +24,12 @@ class EvaluationRequest(Schema):
 
     `arrays` is an .npz file with `members` (members, rows, *shape), `answers` (rows, *shape) as served, and
     optionally `truth`; see `make_task`. A separate variance is in `memberVariances` and `variances`.
+    `baseline` and `baselineVariances` hold what another ensemble has served for the same rows.
     """
 
     output: TensorSpec
     dependents: tuple[TensorSpec, ...] = Field((), description="The outputs whose `of` names the evaluated one.")
+    baseline_dependents: tuple[TensorSpec, ...] = Field((), description="Like `dependents`, for the baseline.")
     combination: Combination = Field(description="The output's own combination; see `Combination.of`.")
     metric: str | None = Field(None, description="The metric to rank by and to optimise, instead of the kind's own.")
     reweighted: bool = Field(False, description="The weights differ from the served ones, so `answers` is recomputed.")

@@ -64,6 +64,11 @@ def format_output_column(output: str, member: str | None = None) -> str:
     return f"output_{output}" if member is None else f"output_{output}@{member}"
 
 
+def format_file_column(column: str) -> str:
+    """Return the name of the column that holds the files of an input or output, given that of its tensors."""
+    return f"file_{column}"
+
+
 def format_digest_column(member: str) -> str:
     """Return the name of the column that holds the SHA-256 digest of a member's model file."""
     return f"sha256@{member}"

@@ -18,6 +18,7 @@ from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DataError, ManifestError
 from ensemble_runtime.evaluation.agreement import find_finite_rows
+from ensemble_runtime.evaluation.baseline import compare_with_baseline, select_baseline_arrays
 from ensemble_runtime.evaluation.cascade_fitting import CascadeFitter
 from ensemble_runtime.evaluation.cascade_simulation import encode_members, simulate_cascade
 from ensemble_runtime.evaluation.configurations import Configuration, Option
@@ -43,6 +44,8 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise ManifestError(f"{request.arrays}: {error}") from error
     usable = find_finite_rows([arrays["answers"], *arrays["members"], *arrays.get("memberVariances", ())])
+    if "baseline" in arrays:
+        usable &= find_finite_rows([arrays["baseline"]])
     if not usable.any():
         raise DataError(f"data: output '{request.output.name}' is NaN in every row; fill in the missing values")
     if not usable.all():
@@ -65,6 +68,8 @@ class _Evaluation:
         self._values = [arrays[name] for name in ("members", "memberVariances") if name in arrays]
         self._work = self._values[0].size * (_BOX_WORK if request.output.kind is OutputKind.DETECTION else 1)
         self._served = [arrays[name] for name in ("answers", "variances") if name in arrays]
+        self._baseline = select_baseline_arrays(arrays)
+        self._baseline_outputs = [request.output, *request.baseline_dependents]
         if request.reweighted:
             self._served = combine_outputs(self._outputs, self._rule, self._members.weights, self._values)
         self._task = make_task([request.output, *request.dependents], self._rule, self._truth, self._served[0])
@@ -81,6 +86,7 @@ class _Evaluation:
         obstacle = self._subsets_skipped or self._explain_fixed_members()
         found: dict[str, Any] = {
             "rows": len(self._predictions),
+            **self._describe_baseline(),
             "labelled": self._truth is not None,
             "measure": self._metric.name,
             "ensemble": self._score(self._predictions) | {"secondsPerRow": sum(self._costs)},
@@ -99,6 +105,13 @@ class _Evaluation:
             if self._targets is not None:
                 found["wanted"] = self._requested_cascade(*self._targets)
         return found | (self._weights() if self._truth is not None else {})
+
+    def _describe_baseline(self) -> dict[str, Any]:
+        if not self._baseline:
+            return {}
+        task = make_task(self._baseline_outputs, self._rule, self._truth, self._baseline[0])
+        served = task.arrange(self._baseline)
+        return {"baseline": compare_with_baseline(self._task, self._predictions, task, served, self._metric)}
 
     def _can_cascade(self) -> bool:
         # The stages of a cascade see rows, so the results of items cannot calibrate it.

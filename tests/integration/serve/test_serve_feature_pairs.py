@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble
 from ensemble_operator.evaluation.optimization import OptimizeOptions, optimize_ensemble
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_runtime.config import Member
@@ -58,8 +59,8 @@ MATRICES = {name: RANDOM.normal(size=(3 * CLASSES, CLASSES)).astype(np.float32) 
 MATRICES["b"] = MATRICES["a"] + MATRICES["b"] / 4  # they mostly agree, so that rows can exit a cascade
 ROWS = RANDOM.normal(size=(120, COLUMNS)).astype(np.float32)
 REQUESTS = np.split(ROWS, 40)
-FAILS_B = np.full((1, COLUMNS), -100, np.float32)
-"""Member b takes the square root of its input plus 50, and so returns NaN for this row."""
+FAILS_B = np.array([[0.75, 1.5, -1, 0.25]], np.float32)
+"""Member b returns NaN if an input is 1.5, as in this row with and without the transform."""
 TRANSFORM = """
 from ensemble_runtime.plugins import BatchTransform
 
@@ -86,11 +87,10 @@ def write_model(folder: Path, name: str, widths: dict[str, int]) -> dict[str, An
     weights = {"w": MATRICES[name][: sum(widths.values())]}
     nodes = [helper.make_node("Concat", list(widths), ["all"], axis=1)]
     if name == "b":
-        weights["offset"] = np.array(50, np.float32)
-        nodes.append(helper.make_node("Add", ["all", "offset"], ["shifted"]))
-        nodes.append(helper.make_node("Sqrt", ["shifted"], ["root"]))
-        nodes.append(helper.make_node("Sub", ["root", "root"], ["zero"]))
-        nodes.append(helper.make_node("Add", ["all", "zero"], ["checked"]))
+        weights["pole"] = np.array(1.5, np.float32)
+        nodes.append(helper.make_node("Sub", ["all", "pole"], ["distance"]))
+        nodes.append(helper.make_node("Div", ["distance", "distance"], ["one"]))
+        nodes.append(helper.make_node("Mul", ["all", "one"], ["checked"]))
     nodes.append(helper.make_node("MatMul", [nodes[-1].output[0], "w"], ["logits"]))
     nodes.append(helper.make_node("Softmax", ["logits"], ["y"]))
     inputs = [helper.make_tensor_value_info(x, TensorProto.FLOAT, ["rows", width]) for x, width in widths.items()]
@@ -156,9 +156,7 @@ def write_manifest(used: Features, folder: Path) -> Path:
     if QUORUM in used:
         spec["serving"]["quorum"] = {"minMembers": 2, "deadlineMs": 25_000}
     if PREDICTION_LOG in used:
-        # A logged request does not exit a cascade early, so a cascade also needs requests that are not logged.
-        ratio = 0.5 if CASCADE in used else 1
-        spec["serving"]["predictionLog"] = {"uri": "file://./log", "sampleRatio": ratio, "includeInputs": True}
+        spec["serving"]["predictionLog"] = {"uri": "file://./log", "sampleRatio": 1, "includeInputs": True}
     if TRANSFORMS in used:
         (folder / "double.py").write_text(TRANSFORM)
         files = {"code": {"uri": "file://./double.py"}}
@@ -249,7 +247,7 @@ def check_log(traffic: Traffic, folder: Path) -> None:
     traffic.server.process.terminate()
     assert traffic.server.process.wait(30) == 0
     rows = [row for row in pq.read_table(folder).to_pylist() if row["id"] != "partial"]
-    assert len(rows) == len(ROWS) or (CASCADE in traffic.used and rows)
+    assert len(rows) == len(ROWS)
     for row in rows:
         request, index = int(row["id"]), row["row"]
         np.testing.assert_array_equal(row["input_x"], REQUESTS[request][index])
@@ -280,3 +278,23 @@ def test_features_work_together(serve: Callable[..., Any], tmp_path: Path, name:
         check_quorum(traffic)
     if PREDICTION_LOG in used:
         check_log(traffic, tmp_path / "log")
+
+
+@pytest.mark.slow
+def test_stack_behind_a_merging_transform_agrees_with_its_own_log(
+    serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    used = ENSEMBLES["stack"]
+    file = write_manifest(used, tmp_path)
+    server = serve(build_config(file, used))
+    post(server, ROWS, "all")
+    server.process.terminate()
+    assert server.process.wait(30) == 0
+
+    report = evaluate_ensemble(file, EvaluateOptions(str(tmp_path / "log"), baseline=file)).report
+
+    assert (report["rows"], report["baseline"]["comparison"]["score"]) == (len(ROWS), 1)
+    classes = {name: scores.argmax(axis=1) for name, scores in compute_expected(used, ROWS).items()}
+    agreements = [np.mean(classes[name] == classes["y"]) for name in COMBINED]
+    assert [member["score"] for member in report["members"]] == pytest.approx(agreements)

@@ -25,7 +25,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.prediction_log import PredictionLog, format_input_column, format_output_column
+from ensemble_runtime.config.prediction_log import (
+    PredictionLog,
+    format_file_column,
+    format_input_column,
+    format_output_column,
+)
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
 from ensemble_runtime.dispatch.leases import RowLease
@@ -58,7 +63,7 @@ class _ValueColumns:
     def __init__(self, name: str, spec: ItemSpec) -> None:
         self.spec = spec
         self._name = name
-        self._file_name = f"file_{name}"
+        self._file_name = format_file_column(name)
         self._digest_name = f"sha256_{name}"
         has_variable_numbers = not spec.fixed and not spec.text
         self._has_digest = bool(spec.media_types) or has_variable_numbers

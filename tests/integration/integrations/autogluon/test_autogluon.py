@@ -173,6 +173,15 @@ def test_logged_records_of_a_stack_are_evaluated(tmp_path: Path) -> None:
     assert (report["rows"], report["ensemble"]["score"]) == (len(rows), 1)
     assert [member["name"] for member in report["members"]] == [member["name"] for member in spec["members"]]
 
+    # Another model of the predictor stands for a retrained one.
+    (tmp_path / "ensemble.yaml").rename(tmp_path / "serving.yaml")
+    workspace.init("--model", "LightGBM_BAG_L1", "--name", "retrained", "--no-verify")
+    arguments = ["evaluate", pin_plan(tmp_path / "ensemble.yaml"), "--log", "log", "--baseline", "serving.yaml"]
+    report = json.loads(workspace.run("ensemblectl", *arguments, "-o", "json").stdout)
+    retrained = json.loads((workspace.trained / "expected.json").read_text())["models"]["LightGBM_BAG_L1"]
+    agreement = np.mean(np.equal(retrained["prediction"], expected["prediction"]))
+    assert (report["rows"], report["baseline"]["comparison"]["score"]) == (len(rows), pytest.approx(agreement))
+
 
 @pytest.mark.slow
 def test_calibration_and_threshold_are_kept_and_verified(tmp_path: Path) -> None:
