@@ -225,7 +225,8 @@ def _add_default(description: str, default: str, *, required: bool) -> str:
 
 
 def _describe_field(schema: Schema) -> str:
-    description = _escape(schema.get("description", ""))
+    # Only the options of transforms have further paragraphs, and the how-to guides have tables of those.
+    description = _escape(schema.get("description", "").partition("\n\n")[0])
     first_path = _item_schema(schema).get("sameAs")
     if first_path is None:
         return description

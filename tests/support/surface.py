@@ -145,7 +145,7 @@ def _documents() -> Iterator[Line]:
 
 
 def _transforms() -> Iterator[Line]:
-    """Yield each type of transform with its files and options, for which the CRD has no schema."""
+    """Yield each type of transform with its files and options, whose types the CRD does not declare."""
     from ensemble_runtime.config.transforms.registry import list_transform_types, load_options_class
 
     for name in list_transform_types():

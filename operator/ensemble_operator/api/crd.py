@@ -9,7 +9,9 @@ from pydantic import BaseModel
 from ensemble_operator.api.ensemble import API_VERSION, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.schema import structural
+from ensemble_operator.api.transform_options import build_option_rules, describe_options
 from ensemble_operator.api.validations import VALIDATIONS
+from ensemble_runtime.config.transforms.spec import TransformSpec
 
 GROUP, VERSION = API_VERSION.split("/")
 CATEGORY = "ensembles"
@@ -20,13 +22,28 @@ def crds() -> dict[str, dict[str, Any]]:
     return {
         "inferenceensembles.yaml": _build_crd(
             InferenceEnsemble,
+            _build_ensemble_schema(),
             "inferenceensembles",
             ["ie"],
             _ENSEMBLE_COLUMNS,
             subresources={"status": {}, "scale": _SCALE},
         ),
-        "modelprofiles.yaml": _build_crd(ModelProfile, "modelprofiles", ["mp"], _PROFILE_COLUMNS, subresources={}),
+        "modelprofiles.yaml": _build_crd(
+            ModelProfile,
+            structural(ModelProfile, VALIDATIONS),
+            "modelprofiles",
+            ["mp"],
+            _PROFILE_COLUMNS,
+            subresources={},
+        ),
     }
+
+
+def _build_ensemble_schema() -> dict[str, Any]:
+    schema = structural(InferenceEnsemble, {**VALIDATIONS, TransformSpec.__name__: build_option_rules()})
+    transform = schema["properties"]["spec"]["properties"]["transforms"]["items"]
+    transform["properties"]["options"]["description"] += f"\n\n{describe_options()}"
+    return schema
 
 
 def _column(name: str, kind: str, path: str, *, wide: bool = False) -> dict[str, Any]:
@@ -61,6 +78,7 @@ _PROFILE_COLUMNS = [
 
 def _build_crd(
     model: type[BaseModel],
+    schema: dict[str, Any],
     plural: str,
     short: list[str],
     columns: list[dict[str, Any]],
@@ -71,7 +89,7 @@ def _build_crd(
         "name": VERSION,
         "served": True,
         "storage": True,
-        "schema": {"openAPIV3Schema": _restrict_root(structural(model, VALIDATIONS))},
+        "schema": {"openAPIV3Schema": _restrict_root(schema)},
         "additionalPrinterColumns": columns,
     }
     return {

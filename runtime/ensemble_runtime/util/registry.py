@@ -31,6 +31,14 @@ class Registry(Generic[T]):
         """Return the registered names in alphabetical order, without importing anything."""
         return tuple(sorted(self._entry_points))
 
+    def list_builtin_names(self) -> tuple[str, ...]:
+        """Return the names that this package registers itself, in alphabetical order."""
+        names = []
+        for name, entries in sorted(self._entry_points.items()):
+            if any(entry.module.startswith("ensemble_runtime.") for entry in entries):
+                names.append(name)
+        return tuple(names)
+
     def __contains__(self, name: object) -> bool:
         return name in self._entry_points
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib.metadata import EntryPoint
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import yaml
 from ensemble_operator.api.crd import crds
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.crd_files import main, render
+from ensemble_runtime.config.transforms.registry import TRANSFORMS, list_transform_types
 
 CRDS = Path(__file__).parents[3] / "crds"
 FORBIDDEN = {
@@ -67,7 +69,9 @@ def test_generated_files_match_render(tmp_path: Path) -> None:
 @pytest.mark.parametrize("schema", schemas())
 def test_every_node_is_structural(schema: dict[str, Any]) -> None:
     for path, node in nodes(schema):
-        if "x-kubernetes-int-or-string" in node:  # the one kind of node that has no type
+        if node == {"nullable": True, "x-kubernetes-preserve-unknown-fields": True}:  # any value
+            continue
+        if "x-kubernetes-int-or-string" in node:  # the only other kind of node that has no type
             assert "type" not in node and not FORBIDDEN & set(node), path
             continue
         assert node.get("type") in ("object", "array", "string", "integer", "number", "boolean"), path
@@ -160,3 +164,12 @@ def fill(value: Any, schema: dict[str, Any]) -> Any:
     properties = schema.get("properties", {})
     given = {name: child["default"] for name, child in properties.items() if "default" in child} | value
     return {name: fill(item, properties.get(name, {})) for name, item in given.items()}
+
+
+def test_installed_plugin_does_not_change_the_crds(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = crds()
+    plugin = EntryPoint("Custom", "their_package:Options", TRANSFORMS.group)
+    monkeypatch.setitem(TRANSFORMS._entry_points, "Custom", {plugin})
+
+    assert "Custom" in list_transform_types()
+    assert crds() == expected

@@ -1200,6 +1200,54 @@ spec:
                 items:
                   description: One step between the items of a request and the rows that the members see.
                   type: object
+                  x-kubernetes-validations:
+                  - rule: self.type != 'Flips' || !has(dyn(self).options) || size(dyn(self).options) == ['axes', 'channels'].filter(name,
+                      dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Flips has axes, channels
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
+                      'maxOutputElements', 'variable_inputs', 'max_output_elements'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Letterbox has fill, variableInputs, maxOutputElements
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'PatchCascade' || !has(dyn(self).options) || size(dyn(self).options) == ['threshold',
+                      'activation'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; PatchCascade has threshold, activation
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'Photo' || !has(dyn(self).options) || size(dyn(self).options) == ['resize', 'longestSide',
+                      'pixels', 'channelOrder', 'reducedDecoding', 'maxPixels', 'maxOutputElements', 'longest_side', 'channel_order',
+                      'reduced_decoding', 'max_pixels', 'max_output_elements'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Photo has resize, longestSide, pixels, channelOrder, reducedDecoding, maxPixels,
+                      maxOutputElements
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'Python' || !has(dyn(self).options) || size(dyn(self).options) == ['className', 'inputs',
+                      'outputs', 'batched', 'parameters', 'class_name'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Python has className, inputs, outputs, batched, parameters
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'SlidingWindows' || !has(dyn(self).options) || size(dyn(self).options) == ['size',
+                      'overlap', 'blending', 'convention', 'slices', 'channels', 'iouThreshold', 'maxBoxes', 'maxWindows',
+                      'maxOutputElements', 'iou_threshold', 'max_boxes', 'max_windows', 'max_output_elements'].filter(name,
+                      dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; SlidingWindows has size, overlap, blending, convention, slices, channels, iouThreshold,
+                      maxBoxes, maxWindows, maxOutputElements
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'AutoGluon' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'predictor',
+                      'model'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; AutoGluon has inputs, predictor, model
+                    reason: FieldValueInvalid
+                    fieldPath: .options
+                  - rule: self.type != 'NnUNet' || !has(dyn(self).options) || size(dyn(self).options) == ['fileEnding', 'channelsInOneFile',
+                      'postprocessing', 'maxVoxels', 'scanMemoryMib', 'totalScanMemoryMib', 'file_ending', 'channels_in_one_file',
+                      'max_voxels', 'scan_memory_mib', 'total_scan_memory_mib'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; NnUNet has fileEnding, channelsInOneFile, postprocessing, maxVoxels, scanMemoryMib,
+                      totalScanMemoryMib
+                    reason: FieldValueInvalid
+                    fieldPath: .options
                   properties:
                     type:
                       description: A built-in transform, Python for a class of your own, or a plug-in.
@@ -1207,9 +1255,165 @@ spec:
                       pattern: ^[A-Za-z][A-Za-z0-9]*$
                       type: string
                     options:
-                      description: The options of this type of transform.
+                      additionalProperties:
+                        nullable: true
+                        x-kubernetes-preserve-unknown-fields: true
+                      description: 'The options of this type of transform. `kubectl explain` lists those of the built-in types.
+
+
+                        Flips: Predicts an image or a volume and its mirror images, flips the outputs back, and averages them.
+
+                        - axes <array>: The spatial axes to flip, in all combinations. The default flips left and right. Default:
+                        [-1].
+
+                        - channels <string>: The position of the channels. Default: from the shape. One of First, Last.
+
+
+                        Letterbox: Resizes an image without distortion, centers it between borders, and maps boxes and masks
+                        back to its pixels.
+
+                        - fill <integer>: The gray level of the padding. Default: 114.
+
+                        - variableInputs <object>: The `size` and `stride` of each input whose height and width are variable.
+
+                        - variableInputs.NAME.size <array>: The largest height and width. Required.
+
+                        - variableInputs.NAME.stride <integer>: Pad only up to a multiple of this. Default: up to `size`.
+
+                        - maxOutputElements <integer>: The limit on the values in the masks of one image. Default: 268435456.
+
+
+                        PatchCascade: Shows each patch to the first member. If it is confident, the other members and the
+                        later flips are skipped.
+
+                        - threshold <number>: A patch exits if, in every voxel, the predicted class has at least this probability.
+                        `ensemblectl evaluate --agreement DICE --write` finds it. Required.
+
+                        - activation <string>: What turns the logits into probabilities: Sigmoid for overlapping regions.
+                        One of Softmax, Sigmoid. Default: "Softmax".
+
+
+                        Photo: Accepts JPEG files, PNG files and RGB pixels of any size, and returns boxes and masks in the
+                        photo''s pixels.
+
+                        - resize <array>: The resizing for inputs of a fixed size.
+
+                        - resize[].input <string>: The input. Default: each one that no other entry names.
+
+                        - resize[].size <array>: As in torchvision: the shorter side, or the height and the width. Default:
+                        the input''s size.
+
+                        - resize[].interpolation <string>: A resampling filter of Pillow or OpenCV. All but Nearest and OpenCVLinear
+                        apply antialiasing. One of Bilinear, Bicubic, Lanczos, Nearest, OpenCVLinear. Default: "Bilinear".
+
+                        - resize[].cropRounding <string>: The rounding of a center crop''s offset, if the margins are odd.
+                        One of HalfToEven, Down. Default: "HalfToEven".
+
+                        - longestSide <integer>: For an input of variable size, larger photos are shrunk to this. By default
+                        none are.
+
+                        - pixels <string>: The value range of float inputs. One of 0-255, 0-1, imagenet.
+
+                        - channelOrder <string>: BGR is the order of `cv2.imread`. One of RGB, BGR. Default: "RGB".
+
+                        - reducedDecoding <boolean>: Decode large JPEGs at a reduced size. `verify` checks the effect. Default:
+                        false.
+
+                        - maxPixels <integer>: The limit on a photo''s width times its height. Default: 64000000.
+
+                        - maxOutputElements <integer>: The limit on the values in the masks of one photo. Default: 268435456.
+
+
+                        Python: Runs a subclass of `Transform` from the file `code`: Python source, or a zip archive with
+                        ``model.py``.
+
+                        - className <string>: The class in the file. Required.
+
+                        - inputs <array>: The inputs of an item. Default: those of its parts.
+
+                        - inputs[].*: The fields of `spec.inputs`, and the following.
+
+                        - inputs[].mediaTypes <array>: The value is a file of one of these types. With a datatype other than
+                        BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
+
+                        - inputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - outputs <array>: The outputs of an item. Default: those of its parts.
+
+                        - outputs[].*: The fields of `spec.inputs`, and the following.
+
+                        - outputs[].mediaTypes <array>: The value is a file of one of these types. With a datatype other than
+                        BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
+
+                        - outputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - batched <boolean>: The class is a `BatchTransform`. Default: false.
+
+                        - parameters <object>: Values that the class reads from `self.options.parameters`.
+
+
+                        SlidingWindows: Tiles an image or a volume of any size, blends the windows'' masks, and merges their
+                        boxes.
+
+                        - size <array>: The spatial shape of a window. Default: that of the input.
+
+                        - overlap <number>: The fraction of a side that neighboring windows share. Default: 0.25.
+
+                        - blending <string>: The weights of overlapping masks. One of Gaussian, Constant. Default: "Gaussian".
+
+                        - convention <string>: The positions and the Gaussian. One of MONAI, nnUNet. Default: "MONAI".
+
+                        - slices <boolean>: The item is a volume, and 2-D windows tile each of its slices. Default: false.
+
+                        - channels <string>: The position of the channels. Default: from the shape. One of First, Last.
+
+                        - iouThreshold <number>: Boxes of two windows are merged above this IoU within the area that both
+                        see. Default: 0.5.
+
+                        - maxBoxes <integer>: The number of boxes in a result, by score. Default: 1000.
+
+                        - maxWindows <integer>: The limit on the windows of one item. Default: 16384.
+
+                        - maxOutputElements <integer>: The limit on the blended values of one item. Default: 268435456.
+
+
+                        AutoGluon: Turns the columns of a table into the features of the folds. `ensemblectl init` writes
+                        the file `generator`.
+
+                        - inputs <array>: The inputs of a request, with `columns` and `columnTypes`. Required.
+
+                        - inputs[].*: The fields of `spec.inputs`, and the following.
+
+                        - inputs[].mediaTypes <array>: The value is a file of one of these types. With a datatype other than
+                        BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
+
+                        - inputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - predictor <string>: The predictor''s folder, relative to the file `generator`. Only `ensemblectl
+                        verify` reads it.
+
+                        - model <string>: The model of the predictor with which `ensemblectl verify` compares.
+
+
+                        NnUNet: Reads scans and writes their masks with nnU-Net''s own code. `ensemblectl init` writes this
+                        transform.
+
+                        - fileEnding <string>: The format of the scans and masks. A NIfTI scan may have either ending. One
+                        of .nii.gz, .nii, .nrrd, .mha, .gipl, .png, .bmp, .tif. Default: ".nii.gz".
+
+                        - channelsInOneFile <boolean>: A request has one RGB or RGBA image, and not a file for each channel.
+
+                        - postprocessing <boolean>: Apply the postprocessing that nnU-Net saved, if there is any. Default:
+                        true.
+
+                        - maxVoxels <integer>: The most voxels of a scan, also after it is resampled. Default: 134217728.
+
+                        - scanMemoryMib <integer>: Without `totalScanMemoryMib`: the memory that a pod requests for each worker.
+                        Default: 8192.
+
+                        - totalScanMemoryMib <integer>: The memory that the scans in progress share, for each gateway. A scan
+                        waits until its part is free, and gets a 413 if it needs more than all of it.'
                       type: object
-                      x-kubernetes-preserve-unknown-fields: true
                     files:
                       additionalProperties:
                         description: The location and digest of a file that a transform reads.

@@ -31,6 +31,11 @@ def list_transform_types() -> tuple[str, ...]:
     return tuple(dict.fromkeys((*_find_builtin_options(), *TRANSFORMS.list_names())))
 
 
+def list_builtin_transform_types() -> tuple[str, ...]:
+    """Return the types that every installation has: the core's and the integrations', but no plug-in's."""
+    return (*_find_builtin_options(), *TRANSFORMS.list_builtin_names())
+
+
 def load_options_class(type_name: str) -> type[TransformOptions]:
     """Return the options class of a type of transform.
 

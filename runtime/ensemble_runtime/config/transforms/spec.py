@@ -25,7 +25,8 @@ BUDGET_BODIES = 4
 FILE_FORMAT = "TransformFile"
 """The format under which a transform's file is fetched like a model. No backend loads it."""
 
-_Options = Annotated[dict[str, Any], WithJsonSchema({"type": "object", "x-kubernetes-preserve-unknown-fields": True})]
+_ANY_VALUE: dict[str, Any] = {"nullable": True, "x-kubernetes-preserve-unknown-fields": True}
+_Options = Annotated[dict[str, Any], WithJsonSchema({"type": "object", "additionalProperties": _ANY_VALUE})]
 
 
 class TransformFile(Schema):
@@ -51,7 +52,9 @@ class TransformSpec(Schema):
     type: Annotated[str, StringConstraints(pattern=r"^[A-Za-z][A-Za-z0-9]*$", max_length=63)] = Field(
         description="A built-in transform, Python for a class of your own, or a plug-in."
     )
-    options: _Options | None = optional("The options of this type of transform.")
+    options: _Options | None = optional(
+        "The options of this type of transform. `kubectl explain` lists those of the built-in types."
+    )
     files: dict[Name, TransformFile] | None = optional(
         "The files that this type of transform reads, by role.", min_length=1, max_length=16
     )
