@@ -16,7 +16,7 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-from ensemble_runtime.config import Cascade, Member
+from ensemble_runtime.config import Cascade, Member, Precision
 
 _LINE_END = re.compile(r"(?=\r?\n|\Z)")
 _PROVENANCE = re.compile(r"(?:[ \t]*#|,) from [\d,]+ held-out (?:rows|cases, for a Dice of [\d.]+)")
@@ -65,6 +65,12 @@ def set_precisions(text: str, members: Sequence[Member]) -> str:
             editor.set(node, ["model", "sha256"], member.model.sha256)
         elif "calibration" in fields:
             editor.remove(node, "calibration")
+    # This is a second pass, because the removals of two neighboring fields can overlap.
+    editor = _Editor(editor.apply())
+    for node in _entries(editor.spec)["members"][1].value:
+        member = changed.get(_entries(node)["name"][1].value)
+        if member is not None and member.precision is Precision.FP32:
+            editor.remove(node, "precision")
     return editor.apply()
 
 

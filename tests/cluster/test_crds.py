@@ -5,10 +5,12 @@ from __future__ import annotations
 import copy
 import json
 import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from ensemble_operator.authoring.manifest import render_spec
 from support.testbed.client import ApiError, Manifest
 from support.testbed.controlplane import ControlPlane
 
@@ -253,3 +255,15 @@ def test_both_kinds_are_in_one_category(control_plane: ControlPlane, namespace: 
     control_plane.admin.create(profile(namespace))
     listed = control_plane.kubectl("get", "ensembles", "-o", "name", namespace=namespace).split()
     assert sorted(listed) == ["inferenceensemble.ensembles.dev/digits", "modelprofile.ensembles.dev/resnet-a100"]
+
+
+def test_kubectl_reads_the_columns_of_a_generated_manifest_as_text(control_plane: ControlPlane, tmp_path: Path) -> None:
+    names = ["y", "N", "no", "1e3", "a # b", "a\nb: c", "größe", "x" * 120]
+    table = {"name": "n", "datatype": "BYTES", "shape": [len(names)], "columns": names}
+    table |= {"columnTypes": ["String"] * len(names), "examples": names * 2}
+    file = tmp_path / "ensemble.yaml"
+    file.write_text(render_spec("table", ensemble("default")["spec"] | {"inputs": [table]}), encoding="utf-8")
+
+    created = json.loads(control_plane.kubectl("create", "--dry-run=server", "-o", "json", "-f", str(file)))
+
+    assert table.items() <= created["spec"]["inputs"][0].items()

@@ -8,19 +8,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import API_VERSION
+from ensemble_operator.authoring.defaults import omit_defaults
 from ensemble_operator.authoring.signature import EnsembleSignature, MemberOverrides
 from ensemble_operator.authoring.tensors import EnsembleTensor
+from ensemble_operator.manifest_layout import WIDTH, format_string, lay_out_columns
 from ensemble_runtime.config import Precision, Predictions, TensorSpec, Truncation
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import DEFAULT_RULE
 
-_PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")
 _WHITESPACE = re.compile(r"\s")
-_RESERVED_WORDS = frozenset({"yes", "no", "on", "off", "true", "false", "null"})
-"""Words that some YAML parsers read as booleans or null."""
-
-
-_WIDTH = 100
+_PER_COLUMN_FIELDS = ("columnTypes", "examples")
+"""`lay_out_columns` gives these fields several lines, so the mappings around them need the block style."""
 
 
 @dataclass(frozen=True)
@@ -48,23 +46,21 @@ def render_manifest(
     lines = [
         *_header_lines(name),
         "  inputs:",
-        *map(_tensor_line, signature.inputs),
+        *_tensor_lines(signature.inputs),
         "  outputs:",
-        *map(_tensor_line, signature.outputs),
+        *_tensor_lines(signature.outputs),
         *_transform_lines(signature.transforms),
         _with_comment("  members:", _architecture_comment(groups, len(members))),
         *(line for member in members for line in _member_lines(member)),
         *_combination_lines(signature, rule),
     ]
-    return "\n".join(lines) + "\n"
+    return lay_out_columns("\n".join(lines) + "\n")
 
 
 def render_spec(name: str, spec: Mapping[str, object]) -> str:
-    """Return the manifest of a complete `spec` as YAML."""
-    lines = _header_lines(name)
-    for key, value in spec.items():
-        lines += _block_lines(key, value, "  ")
-    return "\n".join(lines) + "\n"
+    """Return the manifest of a complete `spec` as YAML, without its defaults."""
+    lines = [*_header_lines(name), *_mapping_lines(omit_defaults(spec), "  ")]
+    return lay_out_columns("\n".join(lines) + "\n")
 
 
 def _header_lines(name: str) -> list[str]:
@@ -72,25 +68,26 @@ def _header_lines(name: str) -> list[str]:
         f"apiVersion: {API_VERSION}",
         "kind: InferenceEnsemble",
         "metadata:",
-        f"  name: {_format_string(name)}",
+        f"  name: {format_string(name)}",
         "spec:",
     ]
 
 
 def _block_lines(key: str, value: object, indent: str) -> list[str]:
     """Format a field. Long mappings and lists of lists, and all lists of mappings, get YAML's block style."""
-    heading = f"{indent}{_format_string(key)}:"
+    heading = f"{indent}{format_string(key)}:"
     if isinstance(value, Mapping) and not _fits_line(value):
         return [heading, *_mapping_lines(value, f"{indent}  ")]
     if isinstance(value, tuple | list) and _has_only(value, (tuple, list)) and not _fits_line(value):
         return [heading, *(f"{indent}  - {_format_value(item)}".replace("\n", f"\n{indent}  ") for item in value)]
     if not isinstance(value, tuple | list) or not _has_only(value, (Mapping,)):
         return [f"{heading} {_format_value(value)}".replace("\n", f"\n{indent}")]
-    lines = [heading]
-    for item in value:
-        first, *rest = [_format_value(item)] if _fits_line(item) else _mapping_lines(item, f"{indent}    ")
-        lines += [f"{indent}  - {first.lstrip()}", *rest]
-    return lines
+    return [heading, *(line for item in value for line in _item_lines(item, f"{indent}  "))]
+
+
+def _item_lines(item: Mapping[str, object], indent: str) -> list[str]:
+    first, *rest = [_format_value(item)] if _fits_line(item) else _mapping_lines(item, f"{indent}  ")
+    return [f"{indent}- {first.lstrip()}", *rest]
 
 
 def _has_only(items: Sequence[object], types: tuple[type, ...]) -> bool:
@@ -102,7 +99,13 @@ def _mapping_lines(mapping: Mapping[str, object], indent: str) -> list[str]:
 
 
 def _fits_line(value: object) -> bool:
-    return len(_format_value(value)) <= _WIDTH
+    return len(_format_value(value)) <= WIDTH and not _has_per_column_field(value)
+
+
+def _has_per_column_field(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return any(key in _PER_COLUMN_FIELDS or _has_per_column_field(item) for key, item in value.items())
+    return isinstance(value, tuple | list) and any(map(_has_per_column_field, value))
 
 
 def _transform_lines(transforms: Sequence[Mapping[str, object]]) -> list[str]:
@@ -118,41 +121,44 @@ def _architecture_comment(counts: Sequence[int], members: int) -> str:
     return f"{listed}{total} share an architecture{' each' if others else ''}"
 
 
-def _tensor_line(tensor: EnsembleTensor) -> str:
-    fields = [
-        f"name: {_format_string(tensor.name)}",
-        f"datatype: {tensor.datatype.value}",
-        f"shape: {json.dumps(tensor.shape)}",
-    ]
+def _tensor_lines(tensors: Sequence[EnsembleTensor]) -> Iterator[str]:
+    for tensor in tensors:
+        first, *rest = _item_lines(_declare_tensor(tensor), "    ")
+        yield _with_comment(first, tensor.comment)
+        yield from rest
+
+
+def _declare_tensor(tensor: EnsembleTensor) -> dict[str, object]:
+    fields: dict[str, object] = {"name": tensor.name, "datatype": tensor.datatype.value, "shape": tensor.shape}
     if tensor.max_length not in (None, TensorSpec.model_fields["max_length"].default):
-        fields.append(f"maxLength: {tensor.max_length}")
-    if tensor.examples:
-        fields.append(f"examples: {_format_list(tensor.examples)}")
+        fields["maxLength"] = tensor.max_length
     if tensor.rule is not None:
-        fields.append(f"rule: {tensor.rule}")
-    fields += (f"{key}: {_format_value(value)}" for key, value in tensor.fields.items())
+        fields["rule"] = tensor.rule
+    fields |= tensor.fields
     if tensor.classes:
-        fields.append(f"classes: {_format_list(tensor.classes)}")
-    return _with_comment(f"    - {{{', '.join(fields)}}}", tensor.comment)
+        fields["classes"] = tensor.classes
+    if tensor.examples:
+        fields["examples"] = tensor.examples
+    return fields
 
 
 def _member_lines(member: MemberEntry) -> Iterator[str]:
-    yield f"    - name: {_format_string(member.name)}"
+    yield f"    - name: {format_string(member.name)}"
     yield "      model:"
-    yield f"        uri: {_format_string(member.uri) if _WHITESPACE.search(member.uri) else member.uri}"
+    yield f"        uri: {format_string(member.uri) if _WHITESPACE.search(member.uri) else member.uri}"
     yield f"        format: {member.format}"
     yield f"        sha256: {_format_digest(member.sha256)}"
     if member.is_pickled:
         yield "        allowPickle: true"
     if member.trained_with:
-        yield f"        trainedWith: {_format_list(member.trained_with)}"
+        yield from _block_lines("trainedWith", member.trained_with, "        ")
     if member.modules:
-        yield f"        modules: {_format_list(member.modules)}"
+        yield from _block_lines("modules", member.modules, "        ")
     if format_info(member.format).is_tabular:
         yield "      deviceKinds: [CPU]"
         yield "      batchSizes: [1, 16, 64, 256]"
     if member.class_name is not None:
-        yield f"        className: {_format_string(member.class_name)}"
+        yield f"        className: {format_string(member.class_name)}"
         yield "        allowCode: true"
         yield "      deviceKinds: [CPU]  # add GPU if the class computes on `context.device`"
     if member.prepare is not None:
@@ -168,7 +174,7 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
         yield f"      precision: {overrides.precision.value}"
     for key in ("inputs", "outputs", "classes", "predictions", "columns", "categories", "detection"):
         if value := getattr(overrides, key):
-            yield f"      {key}: {_format_value(value)}"
+            yield from _block_lines(key, value, "      ")
 
 
 def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]:
@@ -191,11 +197,11 @@ def _format_digest(digest: str) -> str:
 def _format_value(value: object) -> str:
     """Format a string, a number, or a sequence or mapping of them in YAML's flow style."""
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{_format_string(key)}: {_format_value(item)}' for key, item in value.items())}}}"
+        return f"{{{', '.join(f'{format_string(key)}: {_format_value(item)}' for key, item in value.items())}}}"
     if isinstance(value, tuple | list):
         return _format_list(value)
     if isinstance(value, str):
-        return _format_string(value)
+        return format_string(value)
     # YAML 1.1 reads 1e-05 as a string.
     return re.sub(r"^(-?\d+)e", r"\1.0e", json.dumps(value))
 
@@ -203,23 +209,15 @@ def _format_value(value: object) -> str:
 def _format_list(names: Sequence[object]) -> str:
     """Format a flow sequence, wrapped if it is long: ImageNet has a thousand classes."""
     joined = ", ".join(map(_format_value, names))
-    if len(joined) <= _WIDTH:
+    if len(joined) <= WIDTH:
         return f"[{joined}]"
     lines = [""]
     for name in map(_format_value, names):
-        if lines[-1] and len(lines[-1]) + len(name) > _WIDTH:
+        if lines[-1] and len(lines[-1]) + len(name) > WIDTH:
             lines.append("")
         lines[-1] += f"{name}, "
-    return "\n          ".join(["[", *map(str.rstrip, lines)]) + "]"
+    return "\n  ".join(["[", *map(str.rstrip, lines)]) + "]"
 
 
 def _with_comment(line: str, comment: str) -> str:
     return f"{line}  # {comment}" if comment else line
-
-
-def _format_string(text: str) -> str:
-    """Format a YAML string, quoted if it could be read as another type."""
-    if _PLAIN.fullmatch(text) and text.lower() not in _RESERVED_WORDS:
-        return text
-    characters = (c if c.isprintable() else f"\\U{ord(c):08x}" for c in text.replace("\\", "\\\\").replace('"', '\\"'))
-    return f'"{"".join(characters)}"'

@@ -12,6 +12,7 @@ from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import documents
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.manifest_layout import lay_out_columns
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.publishing.files import find_sources
 from ensemble_runtime.errors import ManifestError
@@ -111,4 +112,4 @@ _Dumper.add_representer(list, _Dumper.represent_list)
 
 def format_documents(resources: Sequence[Object]) -> str:
     """Return resources as YAML. It is ASCII, so that its bytes do not depend on the locale."""
-    return yaml.dump_all(resources, Dumper=_Dumper, sort_keys=False, width=120)
+    return lay_out_columns(yaml.dump_all(resources, Dumper=_Dumper, sort_keys=False, width=120))
