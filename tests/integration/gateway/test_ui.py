@@ -72,6 +72,23 @@ def test_ui_shows_member_logits_as_probabilities(browser: Browser, start: Start)
 
 
 @pytest.mark.browser
+@pytest.mark.parametrize(
+    ("output", "heading"),
+    [
+        ({"kind": "MultiClass", "predictions": "Logits"}, "probabilities: class 1 (0.75)"),
+        ({"kind": "Regression"}, "logits"),
+    ],
+)
+def test_ui_heads_only_raw_values_as_logits(
+    browser: Browser, start: Start, output: dict[str, Any], heading: str
+) -> None:
+    tensor = {"name": "x", "datatype": "FP32", "shape": [2]}
+    browser.open(url(start(tensors=[tensor], outputs=[tensor | output | {"name": "logits"}], members=["m"])))
+    assert "logits" in predict(browser, ".25 .75"), "clients need the output's name"
+    assert browser.run("document.querySelector('#answer h3').textContent") == heading
+
+
+@pytest.mark.browser
 def test_ui_shows_cascade_members_per_row(browser: Browser, start: Start) -> None:
     cascade = {"sameAnswer": "Always", "stages": [["a", "b"], ["c"]], "reached": [1, 0.5]}
     served = start(combination={"rule": "SoftVote", "cascade": cascade})
@@ -372,10 +389,12 @@ def test_ui_charts_traffic_from_before_it_was_opened(
 
 @pytest.mark.parametrize("width", [360, 1600])
 @pytest.mark.browser
-def test_ui_fits_the_window(browser: Browser, served: Any, width: int) -> None:
+def test_ui_fits_the_window_and_starts_with_the_form(browser: Browser, served: Any, width: int) -> None:
     browser.open(url(served), width)
     browser.shows("✓ ready", "batch size 8")
     assert browser.run("document.documentElement.scrollWidth") <= width
+    form_bottom = browser.run("document.getElementById('try').getBoundingClientRect().bottom")
+    assert form_bottom < browser.run("Math.min(innerHeight, document.getElementById('figures').offsetTop)")
 
 
 @pytest.mark.browser
