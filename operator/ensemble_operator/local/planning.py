@@ -55,6 +55,7 @@ from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.commands.profiling import PairsRequest
 from ensemble_runtime.commands.table import INTERFERENCE
 from ensemble_runtime.config import DeviceKind, Member
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import EnsembleError
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
@@ -266,9 +267,18 @@ def _profile_devices(
     measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
     check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
     if unknown and sample is None:
-        note("the inputs were synthetic; trees and text need `ensemblectl profile --data` for an accurate prediction")
+        _advise_real_rows(spec)
     profiles = estimates.merge(cached).merge(measured).merge(stated)
     return PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
+
+
+def _advise_real_rows(spec: EnsembleSpec) -> None:
+    """Log a note if the cost of a row may depend on its values. An ONNX file may hold trees, or take token IDs."""
+    has_text = any(tensor.text for tensor in spec.inputs)
+    has_tabular_member = any(format_info(member.model.format).is_tabular for member in spec.members)
+    has_images = any(len(tensor.shape) >= 2 for tensor in spec.inputs)
+    if has_text or has_tabular_member or not has_images:
+        note("the inputs were synthetic; trees and text need `ensemblectl profile --data` for an accurate prediction")
 
 
 def with_interference(prepared: PlanningInput) -> PlanningInput:
