@@ -72,6 +72,16 @@ def format_number(value: float) -> str:
     return f"{value:.3g}"
 
 
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit of which it has at least one: 41.7 µs, 253 ms, 18.2 s."""
+    rounded = float(f"{seconds:.3g}")  # 999.7 ms is 1 s
+    if rounded >= 1 or rounded == 0:
+        return f"{format_number(seconds)} s"
+    if rounded >= 1e-3:
+        return f"{format_number(rounded * 1e3)} ms"
+    return f"{format_number(rounded * 1e6)} µs"
+
+
 def format_names(names: Iterable[str], limit: int = _MAX_NAMES) -> str:
     """Join the first few names, and count the rest."""
     listed = list(names)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.messages import format_names, format_number
+from ensemble_operator.messages import format_duration, format_names
 from ensemble_operator.reports.evaluation import format_score, get_metric_title
 from ensemble_operator.reports.html import ACCENT, MUTED, PRIMARY, chart, html_page, table
 from ensemble_operator.reports.terminal import titled_table
@@ -36,7 +36,7 @@ _MEASURES = {
     "cosine": "has a cosine similarity of at least {rest:g}",
     "value": "differs by at most {tolerance:g} standard deviations",
 }
-_MEMBER_COLUMNS = ("member", "precision", "note", "ms/row", "MiB")
+_MEMBER_COLUMNS = ("member", "precision", "note", "time per row", "MiB")
 _MAX_LISTED_MEMBERS = 6
 _MAX_LISTED_CANDIDATES = 10
 _BAR_WIDTH = 24
@@ -128,7 +128,7 @@ def _tabulate_candidates(report: Report) -> tuple[list[str], list[list[str]]]:
 def _variant_row(member: Report, variant: Report) -> list[str]:
     figures = ["", ""]
     if "secondsPerRow" in variant:
-        figures = [format_number(1e3 * variant["secondsPerRow"]), f"{variant['memoryBytes'] >> 20:,}"]
+        figures = [format_duration(variant["secondsPerRow"]), f"{variant['memoryBytes'] >> 20:,}"]
     remark = "chosen" if variant["name"] == member["variant"] else variant.get("skipped", "")
     if member["variant"] is None and variant is member["variants"][0]:
         remark = "the member is dropped"

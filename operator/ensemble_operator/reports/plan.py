@@ -7,6 +7,7 @@ from html import escape
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from ensemble_operator.messages import format_duration
 from ensemble_operator.planner import OneMore, Plan, Saving, TransformPlan
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion
 from ensemble_operator.reports.html import ACCENT, PRIMARY, bar, chart, figures, html_page, natural, round_figure, table
@@ -140,7 +141,7 @@ def describe_transform(transform: TransformPlan) -> str:
     rows = "1 row" if stage.rows == 1 else f"{round_figure(stage.rows or 1)} rows"
     return (
         f"{stage.name}: {workers} on {' and '.join(cores) or 'less than a core'}; "
-        f"{round_figure(stage.seconds * 1000)} CPU ms and {rows} per item, for {stage.item}"
+        f"{format_duration(stage.seconds)} of CPU time and {rows} per item, for {stage.item}"
     )
 
 
@@ -155,7 +156,7 @@ def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> I
     if plan.end_to_end_goodput is not None:
         yield "Goodput", f"{round_figure(plan.end_to_end_goodput)} {unit}", "predicted"
     if plan.end_to_end_p99_seconds is not None:
-        yield "p99 latency", f"{round_figure(plan.end_to_end_p99_seconds * 1000)} ms", "predicted"
+        yield "p99 latency", format_duration(plan.end_to_end_p99_seconds), "predicted"
     if saving is not None:
         yield "Members per row", f"{saving.members:.1f} of {saving.of}", saving.summary
     yield "Speedup", f"{plan.gain:.2f}×", f"over {round_figure(plan.baseline_rate)} rows/s with one worker per member"

@@ -11,7 +11,7 @@ from pydantic.alias_generators import to_camel
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ensemble_operator.messages import format_number, progress
+from ensemble_operator.messages import format_duration, format_number, progress
 from ensemble_operator.planner import Plan, Saving, curve, one_more
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion, explain_plan
 from ensemble_operator.planner.sensitivity import estimate_cascade_saving
@@ -54,7 +54,7 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
     if plan.members_per_row < len(plan.problem.members):
         yield "cascade", f"{format_number(plan.members_per_row)} of {len(plan.problem.members)} members per row"
     if plan.end_to_end_p99_seconds is not None:
-        yield "p99", f"{format_number(plan.end_to_end_p99_seconds * 1000)} ms, predicted"
+        yield "p99", f"{format_duration(plan.end_to_end_p99_seconds)}, predicted"
     if plan.end_to_end_goodput is not None:
         yield "goodput", f"{format_number(plan.end_to_end_goodput)} {unit}, predicted"
     if plan.fewest_devices is not None:

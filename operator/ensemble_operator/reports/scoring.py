@@ -7,7 +7,7 @@ from typing import Any
 
 from rich.text import Text
 
-from ensemble_operator.messages import format_number
+from ensemble_operator.messages import format_duration, format_number
 
 
 def render_scoring_summary(summary: Mapping[str, Any]) -> Text:
@@ -20,7 +20,7 @@ def render_scoring_summary(summary: Mapping[str, Any]) -> Text:
     if "seconds" in summary:
         rate = format_number(summary["rowsPerSecond"])
         planned = format_number(summary["plannedRowsPerSecond"])
-        lines.append(f"this run took {format_number(summary['seconds'])} s at {rate} rows/s (planned: {planned})")
+        lines.append(f"this run took {format_duration(summary['seconds'])} at {rate} rows/s (planned: {planned})")
     if summary["badRows"]:
         lines.append(f"bad rows left out: {summary['badRows']:,}; the reasons are in {summary['errorFile']}")
     return Text("\n".join(lines))

@@ -97,7 +97,7 @@ def check_reports_show_fusion(manifest: Path, known: PlanningInput) -> None:
     shown = StringIO()
     with redirect_stdout(shown):
         show_profiles(manifest, [], refresh=False, pairs=False, output=OutputFormat.TABLE)
-    assert "ms per fused member" in shown.getvalue()
+    assert "time per fused member" in shown.getvalue()
 
 
 @pytest.mark.extended

@@ -12,7 +12,7 @@ from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.load_generator import Load
 from ensemble_operator.client.server import ServedModel, resolve_server
 from ensemble_operator.local.benchmark import benchmark_server
-from ensemble_operator.messages import format_number
+from ensemble_operator.messages import format_duration, format_number
 from ensemble_operator.reports.terminal import titled_table
 
 
@@ -33,7 +33,7 @@ def _render(server: ServedModel, result: Mapping[str, Any]) -> RenderableType:
     rows = [
         ["requests/s", format_number(result["requestsPerSecond"])],
         ["rows/s", format_number(result["rowsPerSecond"])],
-        *([f"{name} latency", f"{format_number(ms)} ms"] for name, ms in result["latencyMs"].items()),
+        *([f"{name} latency", format_duration(ms / 1000)] for name, ms in result["latencyMs"].items()),
         ["requests", format_number(result["requests"])],
     ]
     if result["refused"]:

@@ -12,7 +12,7 @@ from ensemble_operator.data.sample import SampleFile
 from ensemble_operator.local.planning import PlanningInput, prepare_planning, with_interference
 from ensemble_operator.local.profile_documents import build_profile_document, list_member_profiles
 from ensemble_operator.manifests.transforms import find_transform_profile
-from ensemble_operator.messages import format_number
+from ensemble_operator.messages import format_duration, format_number
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import MIB
 from ensemble_operator.reports.terminal import titled_table
@@ -58,17 +58,19 @@ def _render_transforms(profile: Profile | None) -> Iterator[RenderableType]:
         return
     rows = []
     for point in profile.points:
-        figures = (point.seconds / point.batch_size * 1000, facts.rows, point.memory_bytes / MIB)
-        rows.append([str(point.batch_size), *map(format_number, figures)])
-    columns = ["batch size", "CPU ms per item", "rows per item", "MiB"]
+        figures = (facts.rows, point.memory_bytes / MIB)
+        rows.append(
+            [str(point.batch_size), format_duration(point.seconds / point.batch_size), *map(format_number, figures)]
+        )
+    columns = ["batch size", "CPU time per item", "rows per item", "MiB"]
     yield titled_table("Transforms", columns, rows, left=0)
     yield f"measured on {facts.item}"
 
 
 def _render(prepared: PlanningInput, known: Sequence[tuple[str, Profile]]) -> Iterator[RenderableType]:
-    columns = ["member", "device type", "batch size", "ms a batch", "rows/s", "MiB"]
+    columns = ["member", "device type", "batch size", "time per batch", "rows/s", "MiB"]
     if any(point.further_seconds for _, profile in known for point in profile.points):
-        columns.append("ms per fused member")
+        columns.append("time per fused member")
     rows = [[name, p.device_type, *_format_point(point)][: len(columns)] for name, p in known for point in p.points]
     yield titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
     if engines := [f"{name} on {profile.device_type}: {profile.engine}" for name, profile in known if profile.engine]:
@@ -84,6 +86,6 @@ def _render(prepared: PlanningInput, known: Sequence[tuple[str, Profile]]) -> It
 
 
 def _format_point(point: Point) -> list[str]:
-    figures = (point.whole_seconds * 1000, point.batch_size / point.device_seconds, point.memory_bytes / MIB)
-    further = format_number(point.further_seconds * 1000) if point.further_seconds else ""
-    return [str(point.batch_size), *map(format_number, figures), further]
+    figures = (point.batch_size / point.device_seconds, point.memory_bytes / MIB)
+    further = format_duration(point.further_seconds) if point.further_seconds else ""
+    return [str(point.batch_size), format_duration(point.whole_seconds), *map(format_number, figures), further]
