@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -338,13 +339,13 @@ def match_member_spelling(targets: Array, members: Array) -> Array:
     return np.array(respelled, np.str_).reshape(targets.shape)
 
 
-def encode_text_output(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, Array]]:
-    """Encode a text output and its arrays as integers: each text's index in sorted order."""
-    _, indices = np.unique(np.concatenate([array.ravel() for array in arrays.values()]), return_inverse=True)
+def encode_text_output(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, Array], list[str]]:
+    """Encode a text output and its arrays as integers: each text's index in the sorted texts, which come last."""
+    texts, indices = np.unique(np.concatenate([array.ravel() for array in arrays.values()]), return_inverse=True)
     ends = np.cumsum([array.size for array in arrays.values()])[:-1]
     parts = zip(arrays.items(), np.split(indices.ravel(), ends), strict=True)
     numbers_ = {name: part.astype(np.int64).reshape(array.shape) for (name, array), part in parts}
-    return output.model_copy(update={"datatype": Datatype.INT64, "max_bytes": None}), numbers_
+    return output.model_copy(update={"datatype": Datatype.INT64, "max_bytes": None}), numbers_, texts.tolist()
 
 
 def _label_text(label: object) -> str:
@@ -363,6 +364,8 @@ class HeldOutSet:
     is_converted: bool
     output: TensorSpec
     """The evaluated output."""
+    files: ImageFolder | None = None
+    """The file of each row, if the rows are files."""
 
     def targets(self, spec: EnsembleSpec, predictions: Array) -> Array | None:
         """Return the targets for the ensemble's predictions.
@@ -412,15 +415,16 @@ def read_held_out(
     follows_the_item = server.has_varying_results and not server.can_return_members
     if not follows_the_item:  # otherwise only the results show their size
         _check_size(spec, arrays, rows)
+    files = parsed if isinstance(parsed, ImageFolder) else None
     if found is None or isinstance(found, BoxLabels):
-        return HeldOutSet(arrays, found, True, output)
+        return HeldOutSet(arrays, found, True, output, files)
     if not is_ragged(found):
-        return keep_labelled_rows(spec, output, arrays, found)
+        return keep_labelled_rows(spec, output, arrays, found, files)
     if not follows_the_item:
         raise DataError(f"--labels: the masks in {labels} differ in size; resize them to the size of the output")
     if len(found) != rows:
         raise DataError(f"--labels: got {len(found):,} labels for {rows:,} rows")
-    return HeldOutSet(arrays, found, False, output)
+    return HeldOutSet(arrays, found, False, output, files)
 
 
 def _read_labels(
@@ -455,7 +459,9 @@ def _without_logits(declaration: _Declaration) -> _Declaration:
     return declaration.model_copy(update={"predictions": Predictions.PROBABILITIES})
 
 
-def keep_labelled_rows(spec: EnsembleSpec, output: TensorSpec, arrays: Arrays, found: Array) -> HeldOutSet:
+def keep_labelled_rows(
+    spec: EnsembleSpec, output: TensorSpec, arrays: Arrays, found: Array, files: ImageFolder | None = None
+) -> HeldOutSet:
     """Return the rows that have a label in `found`, with their targets.
 
     Raises:
@@ -464,12 +470,14 @@ def keep_labelled_rows(spec: EnsembleSpec, output: TensorSpec, arrays: Arrays, f
     rows = len(next(iter(arrays.values())))
     known = _find_labelled_rows(found, rows, output)
     arrays = {name: array[known] for name, array in arrays.items()}
+    if files is not None:
+        files = ImageFolder(files.folder, tuple(compress(files.files, known)))
     if not output.fixed:
-        return HeldOutSet(arrays, found[known], False, output)
+        return HeldOutSet(arrays, found[known], False, output, files)
     found = found.copy()
     found[~known] = found[known][0]  # keep the file's row numbers in error messages
     targets = to_targets(found, output, (rows, *output.shape), scored=has_class_scores(spec, output))
-    return HeldOutSet(arrays, targets[known], True, output)
+    return HeldOutSet(arrays, targets[known], True, output, files)
 
 
 def count_label_columns(output: TensorSpec) -> int:

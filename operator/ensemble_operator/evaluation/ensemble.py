@@ -38,6 +38,7 @@ from ensemble_operator.evaluation.manifest_updates import write_cascade, write_w
 from ensemble_operator.evaluation.search_scope import explain_invalid_cascade
 from ensemble_operator.evaluation.stored_outputs import recall_outputs
 from ensemble_operator.evaluation.trials import drop_cascade
+from ensemble_operator.evaluation.worst_files import name_worst_files
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
 from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
@@ -388,13 +389,15 @@ def _evaluate(
         arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
         if has_class_scores(spec, output) and targets.shape == predictions.shape[:-1] and output.scores:
             check_zero_based(targets, predictions)
+    texts: list[str] = []
     if output.text:
-        output, arrays = encode_text_output(output, arrays)
+        output, arrays, texts = encode_text_output(output, arrays)
     request: dict[str, Any] = {
         "output": dump_config(output),
         "dependents": [dump_config(other) for other in dependents],
         "baselineDependents": dump_baseline_dependents(predicted.baseline),
         "metric": metric,
+        "texts": texts,
         **settings,
         **_skip_subsets_of_stack(spec),
         "combination": dump_config(combination),
@@ -409,6 +412,7 @@ def _evaluate(
         (report,) = run_runtime_command(EVALUATE, parse_request(EvaluationRequest, request | {"arrays": file}))
     if "cascade" in report and (error := explain_invalid_cascade(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         report["cascade"]["refused"] = error
+    name_worst_files(report, held_out.files)
     return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
 
 

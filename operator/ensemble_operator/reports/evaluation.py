@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.messages import format_number
+from ensemble_operator.messages import format_duration, format_number
+from ensemble_operator.reports.evaluation_breakdown import STYLE, render_breakdown, render_breakdown_html
 from ensemble_operator.reports.html import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
 from ensemble_operator.reports.terminal import titled_table
 from ensemble_runtime.errors import DataError
@@ -115,10 +116,10 @@ def has_better_weights(report: Report) -> bool:
 
 
 def render_evaluation(report: Report) -> RenderableType:
-    """Render the members' scores, the Pareto frontier, the cascades and the conclusions."""
+    """Render the members' scores, the Pareto frontier, the cascades, the classes and the conclusions."""
     tables = [_members_table(report), _frontier_table(report), _cascades_table(report)]
     shown = (titled_table(*parts) for parts in tables if parts[2])
-    return Group(*shown, _describe_result(report), *_conclusions(report))
+    return Group(*shown, *render_breakdown(report), _describe_result(report), *_conclusions(report))
 
 
 def _describe_result(report: Report) -> str:
@@ -211,12 +212,12 @@ def _describe_cascades(report: Report) -> Iterator[str]:
 
 def _members_table(report: Report) -> Table:
     names = list(_scores(report, report["ensemble"]))
-    columns = ["model", *(get_metric_title(name) for name in names), f"{_title(report)} without it", "µs per row"]
+    columns = ["model", *(get_metric_title(name) for name in names), f"{_title(report)} without it", "time per row"]
     rows = []
     for entry in ({"name": "ensemble"} | report["ensemble"], *report["members"]):
         scores, without = _scores(report, entry), _format_variant(report, entry.get("without"))
         cells = (format_score(name, scores[name]) if name in scores else "" for name in names)
-        rows.append([entry["name"], *cells, without, format_number(entry["secondsPerRow"] * 1e6)])
+        rows.append([entry["name"], *cells, without, format_duration(entry["secondsPerRow"])])
     if not report["ensemble"]["secondsPerRow"]:
         columns, rows = columns[:-1], [row[:-1] for row in rows]
     title = f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble")
@@ -248,14 +249,15 @@ def _cascades_table(report: Report) -> Table:
     return "Cascades by target agreement with the full ensemble", columns, rows
 
 
-def render_evaluation_html(name: str, report: Report) -> str:
-    """Render an evaluation as HTML."""
+def render_evaluation_html(name: str, report: Report, thumbnails: Mapping[str, bytes] | None = None) -> str:
+    """Render an evaluation as HTML. `thumbnails` has JPEG images of the worst files, by name."""
     scores = _scores(report, report["ensemble"]) if report["labelled"] else {}
     summary = figures((_capitalize(_display(key).title), format_score(key, value), "") for key, value in scores.items())
     conclusions = "".join(f"<p>{escape(sentence)}</p>" for sentence in _conclusions(report))
     sections = [("Summary", summary + conclusions)]
     if report["members"]:
         sections.append(("Members", _scores_chart(report) + _to_html(_members_table(report))))
+    sections += render_breakdown_html(report, thumbnails or {})
     if report.get("frontier"):
         tables = "".join(_to_html(parts) for parts in (_frontier_table(report), _cascades_table(report)) if parts[2])
         sections.append((f"{_capitalize(_title(report))} by cost", frontier_chart(report) + tables))
@@ -263,7 +265,7 @@ def render_evaluation_html(name: str, report: Report) -> str:
         sections.append(("Calibration", _calibration_chart(report["ensemble"]["calibration"])))
     if len(report["members"]) > 1:
         sections.append(("Disagreement between members", _disagreement_matrix(report)))
-    return html_page(f"Evaluation of {name}", _describe_result(report), sections)
+    return html_page(f"Evaluation of {name}", _describe_result(report), sections, style=STYLE)
 
 
 def _to_html(parts: Table) -> str:

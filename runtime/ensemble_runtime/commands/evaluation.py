@@ -35,6 +35,7 @@ class EvaluationRequest(Schema):
     reweighted: bool = Field(False, description="The weights differ from the served ones, so `answers` is recomputed.")
     members: tuple[EvaluatedMember, ...] = Field(min_length=1)
     arrays: Path
+    texts: tuple[str, ...] = Field((), description="For an output of text, what each number in `arrays` stands for.")
     are_items: bool = Field(False, description="The rows are the results of transforms, which merged combined rows.")
     subsets_skipped: str | None = Field(None, description="A reason why the rule does not apply to these results.")
     agreement: float | None = Field(None, gt=0.5, lt=1, description="Target agreement of the cascade to find.")

@@ -50,13 +50,30 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
         raise DataError(f"data: output '{request.output.name}' is NaN in every row; fill in the missing values")
     if not usable.all():
         arrays = {name: x[:, usable] if name.startswith("member") else x[usable] for name, x in arrays.items()}
-    return _Evaluation(request, arrays).report() | {"nanRows": int((~usable).sum())}
+    report = _Evaluation(request, arrays).report()
+    positions = np.flatnonzero(usable)
+    for worst in report.get("worstRows", ()):
+        worst["row"] = int(positions[worst["row"]])  # the caller's rows include those with NaN
+    return report | {"nanRows": int((~usable).sum())}
+
+
+def _list_class_names(request: EvaluationRequest) -> tuple[str, ...]:
+    """Return the names by class index. A single probability has one name, which is that of class 1."""
+    if request.texts:
+        return request.texts
+    output = request.output
+    has_one_name = len(output.classes) == 1
+    is_indexed_directly = output.labels or output.kind in (OutputKind.DETECTION, OutputKind.MULTI_LABEL)
+    if has_one_name and not is_indexed_directly:
+        return f"not {output.classes[0]}", output.classes[0]
+    return output.classes
 
 
 class _Evaluation:
     def __init__(self, request: EvaluationRequest, arrays: Mapping[str, Array]) -> None:
         self._names = [member.name for member in request.members]
         self._dependents = request.dependents
+        self._class_names = _list_class_names(request)
         self._are_items = request.are_items
         self._subsets_skipped = request.subsets_skipped
         self._costs = [member.seconds for member in request.members]
@@ -93,6 +110,8 @@ class _Evaluation:
             "members": [self._member(i, can_leave_out=obstacle is None) for i in range(len(self._names))],
             "disagreement": self._disagreement(),
         }
+        if self._task.break_down is not None:
+            found |= self._task.break_down(self._predictions).to_document(self._class_names)
         if obstacle is not None:
             return found | {"subsetsSkipped": obstacle}
         has_costs = any(self._costs)  # a prediction log is evaluated without profiles

@@ -147,8 +147,8 @@ def f1_scores(truth: Array, decide: Callable[[Array], Array]) -> tuple[Metric, M
         return count_label_overlap(decide(predictions), truth)
 
     return (
-        Metric("f1Micro", measure, True, lambda counts: _mean_of_defined(_dice(counts.sum(axis=(0, 1))[None]))),
-        Metric("f1Macro", measure, True, lambda counts: _mean_of_defined(_dice(counts.sum(axis=0)))),
+        Metric("f1Micro", measure, True, lambda counts: _mean_of_defined(compute_dice(counts.sum(axis=(0, 1))[None]))),
+        Metric("f1Macro", measure, True, lambda counts: _mean_of_defined(compute_dice(counts.sum(axis=0)))),
     )
 
 
@@ -174,7 +174,7 @@ def overlap_scores(count: Callable[[Array], Array]) -> tuple[Metric, Metric]:
 
     def measure(predictions: Array, *, as_iou: bool) -> Array:
         counts = count(predictions)
-        present, dice = counts[..., 2] > 0, _dice(counts)
+        present, dice = counts[..., 2] > 0, compute_dice(counts)
         return _divide(np.where(present, dice / (2 - dice) if as_iou else dice, 0).sum(axis=1), present.sum(axis=1))
 
     return (
@@ -183,7 +183,8 @@ def overlap_scores(count: Callable[[Array], Array]) -> tuple[Metric, Metric]:
     )
 
 
-def _dice(counts: Array) -> Array:
+def compute_dice(counts: Array) -> Array:
+    """Return Dice, which is also the F1 score, from common, predicted and true counts (..., 3); NaN if all are 0."""
     return _divide(2 * counts[..., 0], counts[..., 1] + counts[..., 2])
 
 
@@ -268,6 +269,18 @@ def box_average_precision(truth: Array) -> tuple[Metric, Metric]:
         Metric("meanAveragePrecision", measure, True, lambda records: reduce(records, len(_IOU_THRESHOLDS))),
         Metric("meanAveragePrecision50", measure, True, lambda records: reduce(records, 1)),
     )
+
+
+def flag_box_records(records: Array, min_score: float) -> tuple[Array, Array, Array]:
+    """Return which statistics of `box_average_precision` are hits at IoU 0.5, predicted boxes, and true boxes.
+
+    Predicted boxes below `min_score` do not count, nor do those that match only a crowd region.
+    """
+    scores = records[..., 1]
+    is_hit = records[..., 2] % 2 == 1
+    is_ignored = records[..., 3] % 2 == 1
+    is_predicted = (scores >= min_score) & ~is_ignored
+    return is_hit & is_predicted, is_predicted, scores < 0
 
 
 def _match_boxes(found: Array, true: Array) -> Array:

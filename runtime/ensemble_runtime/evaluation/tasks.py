@@ -11,13 +11,13 @@ import numpy as np
 from ensemble_runtime.combine.outputs import to_variance
 from ensemble_runtime.config import Combination, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.evaluation import metrics
+from ensemble_runtime.evaluation import breakdown, metrics
 from ensemble_runtime.evaluation.metrics import Array, Metric, mean_per_row
 from ensemble_runtime.members.postprocess import to_unit_length
 
 _DEFAULT_THRESHOLD = 0.5
 _MIN_BOX_SCORE = 0.25
-"""Boxes below this score do not count when detectors are compared with each other."""
+"""Boxes below this score do not count when detectors are compared with each other, or when rows are ranked."""
 _ANCHOR_ROWS = 256
 
 
@@ -62,6 +62,8 @@ class Task:
     """A smooth metric for fitting weights, if the main one changes only when a decision does."""
     is_classifier: bool = False
     """Whether predictions are scores of mutually exclusive classes."""
+    break_down: Callable[[Array], breakdown.Breakdown] | None = None
+    """Maps predictions to the results of the classes and the worst rows. It needs labels."""
 
 
 def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | None, served: Array) -> Task:
@@ -79,7 +81,10 @@ def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | N
     match output.kind:
         case OutputKind.DETECTION:
             boxes = Comparison("agreement", lambda p: p * (p[..., 4:5] >= _MIN_BOX_SCORE), metrics.compare_boxes)
-            return Task(_first, boxes, () if truth is None else metrics.box_average_precision(truth))
+            if truth is None:
+                return Task(_first, boxes)
+            break_down = partial(breakdown.break_down_boxes, truth, _MIN_BOX_SCORE)
+            return Task(_first, boxes, metrics.box_average_precision(truth), break_down=break_down)
         case OutputKind.EMBEDDING:
             is_concatenated = served.shape[-1] != output.shape[-1]
             name = "similarityCorrelation" if is_concatenated else "cosineSimilarity"
@@ -99,8 +104,24 @@ def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | N
     if output.has_probabilities or rule.predictions is not Predictions.VALUES:
         return _make_classification_task(output, truth, threshold, served, votes=votes)
     if output.labels and votes:
-        return Task(_first, _compare_classes(np.rint), () if truth is None else (metrics.accuracy(truth, np.rint),))
-    return Task(_first, _compare_values(np.asarray), () if truth is None else metrics.regression_errors(truth))
+        return _make_vote_task(truth)
+    return _make_regression_task(truth)
+
+
+def _make_vote_task(truth: Array | None) -> Task:
+    comparison = _compare_classes(np.rint)
+    if truth is None:
+        return Task(_first, comparison)
+    break_down = partial(breakdown.break_down_votes, truth)
+    return Task(_first, comparison, (metrics.accuracy(truth, np.rint),), break_down=break_down)
+
+
+def _make_regression_task(truth: Array | None) -> Task:
+    comparison = _compare_values(np.asarray)
+    if truth is None:
+        return Task(_first, comparison)
+    break_down = partial(breakdown.break_down_values, truth)
+    return Task(_first, comparison, metrics.regression_errors(truth), break_down=break_down)
 
 
 def _make_classification_task(
@@ -120,7 +141,8 @@ def _make_classification_task(
     if metrics.is_distribution(predictions):
         scores.append(metrics.log_loss(truth))
         surrogate = surrogate if votes else scores[-1]
-    return Task(arrange, _compare_classes(decide), scores, surrogate, is_classifier=True)
+    break_down = partial(breakdown.break_down_scores, truth, decide)
+    return Task(arrange, _compare_classes(decide), scores, surrogate, is_classifier=True, break_down=break_down)
 
 
 def _make_multi_label_task(output: TensorSpec, truth: Array | None, threshold: float) -> Task:
@@ -131,12 +153,15 @@ def _make_multi_label_task(output: TensorSpec, truth: Array | None, threshold: f
     if truth is None:
         return Task(arrange, comparison)
     f1_scores = metrics.f1_scores(truth, decide)
-    if len(output.shape) > 2:  # overlapping regions of an image or a volume
+    are_regions = len(output.shape) > 2  # they overlap, in an image or a volume
+    break_down = partial(breakdown.break_down_labels, truth, threshold, are_regions=are_regions)
+    if are_regions:
         overlaps = metrics.overlap_scores(lambda p: metrics.count_label_overlap(decide(p), truth))
-        return Task(arrange, comparison, (*overlaps, *f1_scores))
+        return Task(arrange, comparison, (*overlaps, *f1_scores), break_down=break_down)
     per_label = metrics.log_loss(truth)
     log_loss = Metric(per_label.name, lambda p: per_label.measure(p[..., None]), False)
-    return Task(arrange, comparison, (*f1_scores, metrics.label_average_precision(truth), log_loss), log_loss)
+    scores = (*f1_scores, metrics.label_average_precision(truth), log_loss)
+    return Task(arrange, comparison, scores, log_loss, break_down=break_down)
 
 
 def _make_segmentation_task(output: TensorSpec, truth: Array | None, threshold: float) -> Task:
@@ -147,7 +172,7 @@ def _make_segmentation_task(output: TensorSpec, truth: Array | None, threshold: 
     if truth is None:
         return Task(to_mask, _compare_classes(np.asarray))
     overlaps = metrics.overlap_scores(lambda mask: metrics.count_mask_overlap(mask, truth))
-    return Task(to_mask, _compare_classes(np.asarray), overlaps)
+    return Task(to_mask, _compare_classes(np.asarray), overlaps, break_down=partial(breakdown.break_down_masks, truth))
 
 
 def _first(arrays: Sequence[Array]) -> Array:

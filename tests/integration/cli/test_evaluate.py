@@ -90,7 +90,7 @@ def test_evaluate_scores_members_and_writes_weights_and_cascade(
     cascade = written["combination"]["cascade"]
     # The stages are tuned for the fitted weights, so the member with the largest weight runs first.
     assert weights["good"] > 0 and "good" in cascade["stages"][0] and cascade["agreement"] == 0.98
-    assert "Setosa" not in (tmp_path / "worth.html").read_text() and "good" in (tmp_path / "worth.html").read_text()
+    assert "Setosa" in (tmp_path / "worth.html").read_text() and "good" in (tmp_path / "worth.html").read_text()
 
 
 def write_selector(path: Path, member: int, shape: list[int], outputs: dict[str, list[int]]) -> None:

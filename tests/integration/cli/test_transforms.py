@@ -292,6 +292,8 @@ def test_evaluate_scores_boxes_in_the_pixels_of_each_photo(detector: Path) -> No
     assert [member["score"] for member in report["members"]] == pytest.approx([1.0, 0.6])
     assert report["ensemble"]["score"] == pytest.approx(0.8)
     assert [member["without"]["score"] for member in report["members"]] == pytest.approx([0.6, 1.0])
+    assert [(entry["name"], entry["support"]) for entry in report["classes"]] == [("red", 4)]
+    assert report["worstFiles"] == []
 
 
 @pytest.mark.extended
@@ -351,6 +353,7 @@ def test_evaluate_scores_masks_of_different_sizes(segmenter: Path) -> None:
         true = truth[name] == 2
         overlaps.append((served & true).sum() / (served | true).sum())
     assert report["ensemble"]["metrics"]["iou"] == pytest.approx(np.mean(overlaps), abs=1e-6)
+    assert report["worstFiles"][0]["file"] == list(PHOTOS)[np.argmin(overlaps)]
 
 
 @pytest.mark.extended

@@ -77,7 +77,7 @@ def test_rows_of_one_request_are_joined_by_their_index(evaluate: Run) -> None:
     rows = [make_row(i, id="batch", row=i) for i in range(8)]
     done = evaluate(rows, ["label,row,id", *(f"{TRUTH[i]},{i},batch" for i in range(7, 1, -1))])
     assert done.returncode == 0 and "6 of 8 logged rows" in done.stderr
-    assert "the best member, big, has 100.0%" in done.stdout and "µs" not in done.stdout
+    assert "the best member, big, has 100.0%" in done.stdout and "time per row" not in done.stdout
 
 
 @pytest.mark.lengthy

@@ -100,7 +100,8 @@ def test_text_labels_are_encoded_in_sorted_order() -> None:
         "members": np.array([["dog", "ant"]]),
         "truth": to_text_targets(np.array([7, 8]), (2,)),
     }
-    spec, found = encode_text_output(output, arrays)
+    spec, found, texts = encode_text_output(output, arrays)
+    assert [texts[index] for index in found["members"][0]] == ["dog", "ant"]
     assert spec.datatype is Datatype.INT64 and spec.max_bytes is None
     assert {name: array.tolist() for name, array in found.items()} == {
         "answers": [4, 3],

@@ -7,6 +7,7 @@ from pathlib import Path
 from ensemble_operator.cli.output import OutputFormat, emit, save_html
 from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble, write_evaluation
 from ensemble_operator.evaluation.evaluator import Evaluator
+from ensemble_operator.evaluation.worst_files import make_thumbnails
 from ensemble_operator.integration_registry import find_hook
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.reports.evaluation import render_evaluation, render_evaluation_html
@@ -33,6 +34,7 @@ def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, out
     evaluation = evaluate_ensemble(file, options)
     emit(output, evaluation.report, lambda: render_evaluation(evaluation.report))
     if html is not None:
-        save_html(html, render_evaluation_html(evaluation.name, evaluation.report))
+        thumbnails = make_thumbnails(evaluation.report, evaluation.predictions.held_out.files)
+        save_html(html, render_evaluation_html(evaluation.name, evaluation.report, thumbnails))
     if options.write:
         write_evaluation(file, evaluation, options)
