@@ -247,7 +247,7 @@ def test_mangled_request_raises_only_request_error(parser: RequestParser, data: 
 def test_too_many_outputs_are_rejected(parser: RequestParser) -> None:
     requested = [{"name": f"y0@{name}"} for name in "ab"]
     signals = [{"name": f"disagreement.{name}"} for name in SIGNALS]
-    everything = [{"name": "y0"}, *requested, *signals]
+    everything = [{"name": "y0"}, {"name": "label"}, *requested, *signals]
     assert len(parse(parser, {"inputs": [X], "outputs": everything}).outputs) == len(everything)
     said = parse_error(parser, {"inputs": [X], "outputs": [*everything, {"name": "y0"}]})
     assert said.startswith(f"outputs: expected at most {len(everything)}")

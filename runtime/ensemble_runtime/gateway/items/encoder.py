@@ -95,12 +95,20 @@ class ItemEncoder(ResponseEncoder):
     def _read_values(self, choice: RequestedOutput, lease: Lease) -> Any:
         if choice.member is not None:
             return lease.member_output(choice.member, choice.index)
-        return lease.output(choice.index)
+        results: Any = lease.output(choice.index)
+        if choice.label is None:
+            return results
+        if isinstance(results, np.ndarray):
+            return choice.label.derive(results)
+        # The results may differ in shape, and their padding must not get a label.
+        return [choice.label.derive(result[np.newaxis])[0, ...] for result in results]
 
     def _read_output(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
         if choice.signal is not None:
             return super()._read_output(choice, lease)
         values = _stack_results(choice.name, self._read_values(choice, lease))
+        if choice.label is not None:
+            return values
         self._check_defined(choice, values)
         # A text keeps its length, because a cast to the declared one would cut it off silently.
         return np.ascontiguousarray(values, None if values.dtype.kind == "S" else self._types[choice.index])
@@ -139,7 +147,7 @@ class ItemEncoder(ResponseEncoder):
         if not self._list_unequal_shapes(choice, lease):
             return super()._read_v1_output(choice, lease)
         results = [np.asarray(result) for result in self._read_values(choice, lease)]  # V1 needs no padding
-        if self._specs[choice.index].datatype is Datatype.BF16:
+        if (choice.label or self._specs[choice.index]).datatype is Datatype.BF16:
             return [round_to_bf16(result) for result in results]
         return results
 

@@ -117,6 +117,7 @@ class ResponseEncoder:
             or c.name in self._non_negative
             or c.member
             or c.signal
+            or c.label
             or c.top_k
             or c.region_slice
             or not c.binary
@@ -175,7 +176,7 @@ class ResponseEncoder:
         if request.rows * len(request.outputs) <= self._max_inline_rows:
             return False
         outputs = [lease.output(index) for index in range(len(self._specs))]
-        read = [choice for choice in request.outputs if choice.top_k or not choice.binary]
+        read = [choice for choice in request.outputs if choice.top_k or choice.label or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
         size = sum(outputs[choice.index].nbytes for choice in request.outputs if not choice.signal)
         has_many_objects = request.v1_key is not None and request.rows * (len(read) - 1) > v1.MAX_INLINE_OBJECTS
@@ -198,7 +199,7 @@ class ResponseEncoder:
 
     def _read_v1_output(self, choice: RequestedOutput, lease: Lease) -> v1.Rows:
         values = self._read_output(choice, lease)
-        is_bf16 = choice.signal is None and self._is_bf16[choice.index]
+        is_bf16 = self._is_bf16[choice.index] and choice.signal is None and choice.label is None
         return round_to_bf16(values) if is_bf16 else values
 
     def _encode_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
@@ -222,7 +223,9 @@ class ResponseEncoder:
 
     def _encode_output(self, choice: RequestedOutput, lease: Lease, arrays: ChunkedArrayWriter) -> EncodedOutput:
         array = self._read_output(choice, lease)
-        is_encoded = choice.signal is None and self._specs[choice.index].datatype in self.encoded_types
+        is_encoded = (
+            choice.signal is None and (choice.label or self._specs[choice.index]).datatype in self.encoded_types
+        )
         if choice.region_slice is not None and self._regions is not None:
             data = memoryview(encode_elements(array)) if is_encoded else array.ravel().view(np.uint8).data
             self._regions.write(choice.region_slice, data)
@@ -256,6 +259,8 @@ class ResponseEncoder:
     def _read_output(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
         if choice.signal is not None:
             return np.ascontiguousarray(lease.disagreement()[choice.signal], _FLOAT32)
+        if choice.label is not None:
+            return choice.label.derive(lease.output(choice.index))
         if choice.member is not None:
             values = lease.member_output(choice.member, choice.index)
         else:
@@ -292,7 +297,7 @@ class ResponseEncoder:
         return entry | {"parameters": {"binary_data_size": len(tensor)}}, tensor
 
     def _entry(self, choice: RequestedOutput, shape: tuple[int, ...], size: int | None = None) -> dict[str, Any]:
-        datatype = "FP32" if choice.signal is not None else self._specs[choice.index].datatype.value
+        datatype = "FP32" if choice.signal is not None else (choice.label or self._specs[choice.index]).datatype.value
         entry: dict[str, Any] = {"name": choice.name, "shape": shape, "datatype": datatype}
         if choice.classes or size is not None:
             entry["parameters"] = ({} if size is None else {"binary_data_size": size}) | (

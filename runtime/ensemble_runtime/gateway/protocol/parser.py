@@ -2,8 +2,8 @@
 
 Implements the Open Inference Protocol v2 with Triton's binary tensor data extension and its parameters `priority` and
 `timeout` (microseconds). This server adds the parameters `min_members`, `deadline` (milliseconds), `return_members`,
-`disagreement`, `classes` and `cascade`, and the outputs `<output>@<member>` and `disagreement.<signal>`. Tables,
-images and V1 requests are converted to the same `InferRequest`.
+`return_label`, `disagreement`, `classes` and `cascade`, and the outputs `<output>@<member>`, `label` and
+`disagreement.<signal>`. Tables, images and V1 requests are converted to the same `InferRequest`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.labels import LABEL_PARAMETER, list_labels, list_optional_labels
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSignature
@@ -37,6 +38,7 @@ from ensemble_runtime.gateway.protocol.json_tensors import (
     list_elements,
     load_json,
 )
+from ensemble_runtime.gateway.protocol.labels import OptionalLabel
 from ensemble_runtime.gateway.protocol.packing import PackedInput
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
@@ -54,6 +56,7 @@ REQUEST_PARAMETERS = frozenset(
         "disagreement",
         "min_members",
         "priority",
+        LABEL_PARAMETER,
         "return_members",
         "timeout",
     }
@@ -122,7 +125,7 @@ def suggest_parameters(parameters: Mapping[str, Any], outputs: Iterable[Mapping[
 
 @dataclass(frozen=True, slots=True)
 class RequestedOutput:
-    """One tensor of the response: a combined output, a member's output, or a disagreement signal."""
+    """One tensor of the response: a combined output, a member's output, a label, or a disagreement signal."""
 
     name: str
     binary: bool
@@ -136,6 +139,8 @@ class RequestedOutput:
     """The shared memory that receives the tensor instead of the response body."""
     top_k: int = 0
     """The class count of Triton's classification extension, or 0 to return the tensor itself."""
+    label: OptionalLabel | None = None
+    """Set if the tensor is not the output at `index`, but the label that is derived from it."""
 
 
 @dataclass(slots=True)
@@ -193,7 +198,10 @@ class RequestParser:
         self._outputs = {spec.name: i for i, spec in enumerate(outputs)}
         self._default_outputs = self._outputs
         """The outputs of a request that names none."""
-        self._texts = frozenset(spec.name for spec in outputs if spec.text)
+        self._label_names = [spec.name for spec in list_labels(config)]
+        self._optional_labels = {spec.name: OptionalLabel(spec, config) for spec in list_optional_labels(config)}
+        self._texts = frozenset(spec.name for spec in outputs if spec.text).union(self._optional_labels)
+        """The outputs that have no scores for the classification extension."""
         self._classes = frozenset(i for i, spec in enumerate(outputs) if spec.classes)
         self._members = tuple(member.name for member in config.members if not member.shadow)
         self._has_disagreement = compared_output(config.outputs) is not None
@@ -482,17 +490,11 @@ class RequestParser:
 
     def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
         all_binary = _get_flag(parameters, "binary_data_output")
-        requested = document.get("outputs")
-        if requested is not None and not isinstance(requested, list):
-            raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(requested)}")
-        if requested and len(requested) > (maximum := len(self._outputs) * (1 + len(self._members)) + len(SIGNALS)):
-            raise bad_request(f"outputs: expected at most {maximum}, including member outputs, got {len(requested)}")
-        if requested:
-            choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(requested)]
-        else:
-            choices = [RequestedOutput(name, all_binary, i) for name, i in self._default_outputs.items()]
+        choices = self._select_outputs(document.get("outputs"), all_binary)
+        if LABEL_PARAMETER in parameters and _get_flag(parameters, LABEL_PARAMETER):
+            choices += self._list_missing_labels(choices, all_binary)
         if _get_flag(parameters, "return_members"):
-            combined = [choice for choice in choices if choice.member is None and choice.signal is None]
+            combined = [choice for choice in choices if not (choice.member or choice.signal or choice.label)]
             choices += [
                 replace(choice, name=f"{choice.name}@{member}", member=member, region_slice=None)
                 for choice in combined
@@ -501,8 +503,30 @@ class RequestParser:
         if _get_flag(parameters, "disagreement"):
             choices += [RequestedOutput(f"disagreement.{signal}", all_binary, signal=signal) for signal in SIGNALS]
         if self._classes and _get_flag(parameters, "classes"):
-            choices = [replace(c, classes=c.signal is None and c.index in self._classes) for c in choices]
+            choices = [replace(c, classes=not (c.signal or c.label) and c.index in self._classes) for c in choices]
         return tuple({choice.name: choice for choice in choices}.values())
+
+    def _select_outputs(self, requested: object, all_binary: bool) -> list[RequestedOutput]:
+        """Return the outputs that a request names, or else the default ones."""
+        if requested is not None and not isinstance(requested, list):
+            raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(requested)}")
+        if not requested:
+            return [RequestedOutput(name, all_binary, i) for name, i in self._default_outputs.items()]
+        maximum = len(self._outputs) * (1 + len(self._members)) + len(SIGNALS) + len(self._optional_labels)
+        if len(requested) > maximum:
+            raise bad_request(f"outputs: expected at most {maximum}, including member outputs, got {len(requested)}")
+        return [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(requested)]
+
+    def _list_missing_labels(self, choices: Sequence[RequestedOutput], binary: bool) -> list[RequestedOutput]:
+        """Return the labels that are not among `choices` yet."""
+        if not self._label_names:
+            raise bad_request(
+                f"parameters.{LABEL_PARAMETER}: no output holds the class probabilities of a row; remove the "
+                "parameter, or set the output's `kind` in the manifest"
+            )
+        chosen = {choice.name for choice in choices}
+        missing = [name for name in self._label_names if name not in chosen]
+        return [self._output({"name": name}, binary, LABEL_PARAMETER) for name in missing]
 
     def _output(self, item: object, all_binary: bool, path: str) -> RequestedOutput:
         document = _require_object(item, path)
@@ -514,18 +538,21 @@ class RequestParser:
         if not isinstance(name, str):
             raise bad_request(f"{path}.name: expected the name of an output, got {_format_value(name)}")
         if top_k and name.partition("@")[0] in self._texts:
-            raise bad_request(f"{path}.parameters.classification: '{name}' is a text output; remove the parameter")
+            raise bad_request(f"{path}.parameters.classification: '{name}' is a text output or a label; remove it")
         if region_slice and top_k:
             raise bad_request(f"{path}.parameters.classification: cannot be combined with shared memory")
         if name in self._outputs:
             return RequestedOutput(name, binary, self._outputs[name], region_slice=region_slice, top_k=top_k)
+        label = self._optional_labels.get(name)
+        if label is not None:
+            return RequestedOutput(name, binary, label.source, region_slice=region_slice, label=label)
         output, _, member = name.rpartition("@")
         if output in self._outputs and member in self._members:
             return RequestedOutput(name, binary, self._outputs[output], member, region_slice=region_slice, top_k=top_k)
         prefix, _, signal = name.partition(".")
         if prefix == "disagreement" and signal in SIGNALS:
             return RequestedOutput(name, binary, signal=signal)
-        known = ", ".join(self._outputs)
+        known = ", ".join([*self._outputs, *self._optional_labels])
         raise bad_request(
             f"{path}.name: no output is named {_format_value(name)}; expected one of {known}, "
             f"<output>@<member> with a member of {', '.join(self._members)}, or disagreement.<{'|'.join(SIGNALS)}>"
