@@ -47,7 +47,7 @@ def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedMode
 def _format_heading(name: str, values: NDArray[Any]) -> str:
     """Point out an output that has the members' name for their logits, although the ensemble returns probabilities."""
     may_be_logits = "logit" in name.lower() and values.dtype.kind == "f" and values.ndim == 2
-    if may_be_logits and (values >= 0).all() and np.allclose(values.sum(axis=1), 1, atol=1e-3):
+    if may_be_logits and _is_distribution(values):
         return f"{name} (probabilities)"
     return name
 
@@ -58,8 +58,7 @@ def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[s
         return ""
     row, kind = np.asarray(batch)[0, ...], spec and spec.kind
     if spec is None or kind is None or (row.dtype.kind == "f" and np.isnan(row).any()):
-        has_many = row.shape == (len(classes),) and len(classes) > _MAX_VALUES and not np.isnan(row).any()
-        return _format_scores(row, classes) if has_many else _format_values(row)
+        return _format_scores(row, classes) if _has_many_scores(row, classes) else _format_values(row)
     if kind is OutputKind.DETECTION:
         boxes = remove_padding(row)
         listed = [
@@ -70,14 +69,35 @@ def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[s
         return ", ".join([f"{len(boxes)} box{'' if len(boxes) == 1 else 'es'}", *listed, *more])
     if kind is OutputKind.SEGMENTATION or (row.ndim > 1 and kind in _MAP_KINDS):
         return _format_map(row, spec, classes)
-    if kind in (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL) and classes and row.ndim < 2:
-        scores = np.array([1 - row.item(), row.item()]) if row.size == 1 and len(classes) == 2 else row
-        return _format_scores(scores, classes, int((scores > 0.5).sum()) if kind is OutputKind.MULTI_LABEL else 0)
+    if spec.has_probabilities:
+        return _format_classes(row, spec, classes)
     if kind is OutputKind.QUANTILES and row.shape == (len(spec.quantiles or ()),):
         return ", ".join(f"q{level:g} {_format_value(x)}" for level, x in zip(spec.quantiles or (), row, strict=True))
     if kind is OutputKind.MEAN_VARIANCE and row.shape == (2,):
         return f"mean {_format_value(row[0])}, {spec.spread or 'variance'} {_format_value(row[1])}"
     return _format_values(row)
+
+
+def _has_many_scores(row: NDArray[Any], classes: Sequence[str]) -> bool:
+    """Return whether an output without a kind holds class scores, and too many to print them all."""
+    if row.ndim != 1 or len(row) <= _MAX_VALUES or row.dtype.kind not in "fiu" or np.isnan(row).any():
+        return False
+    return len(row) == len(classes) or (row.dtype.kind == "f" and _is_distribution(row))
+
+
+def _is_distribution(values: NDArray[Any]) -> bool:
+    return bool((values >= 0).all() and np.allclose(values.sum(axis=-1), 1, atol=1e-3))
+
+
+def _format_classes(row: NDArray[Any], spec: TensorSpec, classes: Sequence[str]) -> str:
+    """Return the top classes of a row with their probabilities, or the top class of each of its first tokens."""
+    if row.ndim > 1:
+        names = [get_class_name(index, classes) for index in row.argmax(axis=spec.axis_index).ravel().tolist()]
+        return ", ".join(names[:_MAX_VALUES]) + (", ..." if len(names) > _MAX_VALUES else "")
+    if spec.kind is OutputKind.MULTI_LABEL:
+        return _format_scores(row.ravel(), classes, at_least=int((row > 0.5).sum()))
+    scores = np.array([1 - row.item(), row.item()]) if row.size == 1 else row
+    return _format_scores(scores, classes)
 
 
 def _format_scores(scores: NDArray[Any], classes: Sequence[str], at_least: int = 0) -> str:

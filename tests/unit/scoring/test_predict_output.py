@@ -125,6 +125,22 @@ def test_row_is_printed_by_kind(spec: TensorSpec | None, row: Any, expected: str
     assert format_row(np.array([row], float), spec, ("cat", "dog")) == expected
 
 
+@pytest.mark.parametrize("spec", [None, output("MultiClass", 1000), output("MultiLabel", 1000)])
+def test_top_classes_are_printed_without_names(spec: TensorSpec | None) -> None:
+    scores = np.zeros((1, 1000))
+    scores[0, [999, 281, 40]] = 0.25, 0.625, 0.125
+    assert format_row(scores, spec, ()) == "class 281 0.625, class 999 0.25, class 40 0.125"
+
+
+def test_many_values_are_not_taken_for_classes() -> None:
+    assert format_row(np.arange(12.0)[None], None, ()) == "0 1 2 3 4 5 6 7 8 9 ..."
+
+
+def test_top_class_of_each_token_is_printed() -> None:
+    scores = np.array([[[0.25, 0.75], [0.875, 0.125]]])
+    assert format_row(scores, output("MultiClass", -1, 2), ("other", "person")) == "person, other"
+
+
 def test_class_names_with_commas_stay_apart() -> None:
     scores = np.array([[0.75, 0.25]])
     assert format_row(scores, output("MultiClass", 2), ["palace", "bell cote, bell cot"]).startswith(
