@@ -15,7 +15,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 
 SAMPLE_TABLE: ContextVar[Sequence[SampleColumn]] = ContextVar("SAMPLE_TABLE", default=())
 """The rows of `ensemblectl init --data`, from which a signature takes the types that its file does not record."""

@@ -197,6 +197,10 @@ class TensorSpec(Schema):
         description="For an input, valid values that fill the elements of synthetic rows in rotation. Numbers are "
         "written as strings, and the empty string is null.",
     )
+    public_examples: bool | None = optional(
+        "For an input, whether `/openapi.json` and `ensemblectl up` may show its `examples`. By default they show only "
+        "categories, and nothing if a member is a Python class or has a tokenizer."
+    )
     rule: RuleName | None = Field(
         None, description="For an output, a rule that overrides `combination.rule`; labels are voted on."
     )

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -35,7 +36,9 @@ from ensemble_operator.local import serving as local_serving
 from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner import given_plan
 from ensemble_runtime.errors import EnsembleError
+from support.fixed_profiles import pin_plan
 from support.load_clock import use_response_clock
+from support.main_job import read_json
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
 
@@ -566,3 +569,52 @@ def test_table_is_predicted_by_column_name_from_init_to_csv(up: Up, ensemblectl:
     expected = [label.replace("=", "'=") for label in model.predict(x)]
     assert pd.read_csv(tmp_path / "out.csv")["output_label"].fillna("").tolist() == [expected[0], "", *expected[2:]]
     assert f"{model.predict(x)[0]} {model.predict_proba(x)[0].max():.3g}" in printed.stdout, printed.stderr
+
+
+def test_examples_of_a_table_work_and_show_none_of_its_rows(
+    up: Up, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The encoder rejects unknown categories, and the manifest's `examples` hold dates from the sample."""
+    import joblib
+    import pandas as pd
+    from sklearn import compose, linear_model, pipeline, preprocessing
+
+    from support.date_features import split_dates
+    from support.tables import init_table
+
+    monkeypatch.chdir(tmp_path)
+    environment["PYTHONPATH"] = str(Path(__file__).parents[2])  # the pickle imports `support`
+    city, spend = 'owner\'s "city"', "$(spend) `in` \\ €!"
+    joined = pd.date_range("1987-03-04 05:06:07", periods=40, freq="9D")
+    table = pd.DataFrame({city: ["L'Aquila", "Oslo"] * 20, spend: np.arange(40) + 7001.25, "joined": joined})
+    encoders = compose.make_column_transformer(
+        (preprocessing.OneHotEncoder(), [city]),
+        (preprocessing.FunctionTransformer(split_dates), ["joined"]),
+        remainder=preprocessing.StandardScaler(),
+    )
+    model = pipeline.make_pipeline(encoders, linear_model.LogisticRegression()).fit(table, ["stay", "churn"] * 20)
+    joblib.dump(model, tmp_path / "model.joblib")
+    table.to_csv(tmp_path / "rows.csv", index=False)
+    spec = init_table("model.joblib", "--allow-pickle", "--data", "rows.csv").spec
+    fields = spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    envelope = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "churn"}}
+    manifest = yaml.safe_dump(envelope | {"spec": fields})
+    assert "1987-" in manifest and "publicExamples" not in manifest
+    (tmp_path / "ensemble.yaml").write_text(manifest)
+
+    with up(pin_plan(tmp_path / "ensemble.yaml")) as served:
+        command = served.stderr.splitlines()[-1]
+        printed = subprocess.run(command, shell=True, capture_output=True, text=True, check=True).stdout
+        document = read_json(f"{served.url}/openapi.json")
+        path = "/v2/models/churn/infer"
+        example = document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["example"]
+        probabilities, label = read_json(served.url + path, example)["outputs"]
+        served.send_signal_and_wait(signal.SIGTERM)
+
+    (record,) = json.loads(shlex.split(command)[-1])["instances"]
+    row = pd.DataFrame([record]).astype({"joined": "datetime64[ns]"})[list(table)]
+    (prediction,) = json.loads(printed)["predictions"]
+    assert [prediction["label"]] == label["data"] == model.predict(row).tolist()
+    np.testing.assert_allclose([prediction["probabilities"]], model.predict_proba(row), atol=1e-6)
+    assert probabilities["data"] == prediction["probabilities"]
+    assert not re.search(r"1987-|70\d\d\.25", command + json.dumps(document))

@@ -227,6 +227,7 @@ def test_examples_hold_the_users_values_only_if_synthetic_ones_fail():
     model = own_code(np.log).fit(frame, TARGET)
     served = init_pickle(model, "--data", "rows.csv")
     assert float(served.spec.inputs[0].examples[0]) == frame["debt"][0] and "values from --data" in served.stderr
+    assert served.spec.inputs[0].public_examples is False
     assert_served(served, frame, predict(model, frame))
     unnamed = own_code(np.log).fit(frame.to_numpy(), TARGET)
     assert_served(init_pickle(unnamed), frame, predict(model, frame))

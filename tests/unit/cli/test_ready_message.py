@@ -40,3 +40,10 @@ def test_example_request_matches_the_input(shape: list[int], datatype: str, row:
 def test_long_example_and_disabled_web_ui_are_omitted() -> None:
     message = ready_message(config([3, 224, 224], "FP32", page=False), "http://127.0.0.1:8000")
     assert "curl" not in message and "browser" not in message and "ensemblectl bench" in message
+
+
+def test_wide_table_points_to_the_openapi_document() -> None:
+    narrow = config([300], "FP32", page=True)
+    table = narrow.inputs[0].model_copy(update={"columns": tuple(f"c{index}" for index in range(300))})
+    message = ready_message(narrow.model_copy(update={"inputs": (table,)}), "http://127.0.0.1:8000")
+    assert message.endswith("curl -s http://127.0.0.1:8000/openapi.json")

@@ -665,6 +665,10 @@ spec:
                       items:
                         maxLength: 4096
                         type: string
+                    publicExamples:
+                      description: For an input, whether `/openapi.json` and `ensemblectl up` may show its `examples`. By
+                        default they show only categories, and nothing if a member is a Python class or has a tokenizer.
+                      type: boolean
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
                       maxLength: 63
@@ -962,6 +966,10 @@ spec:
                       items:
                         maxLength: 4096
                         type: string
+                    publicExamples:
+                      description: For an input, whether `/openapi.json` and `ensemblectl up` may show its `examples`. By
+                        default they show only categories, and nothing if a member is a Python class or has a tokenizer.
+                      type: boolean
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
                       maxLength: 63

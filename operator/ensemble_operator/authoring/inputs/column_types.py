@@ -11,8 +11,8 @@ from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import DataError, ModelInvalidError
+from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.parsing import NULL_WORDS
-from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.xgboost_categories import complete_names, list_stored_names
 
 _MAX_FP64_INTEGER = 2**53

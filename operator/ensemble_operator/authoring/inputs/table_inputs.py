@@ -122,7 +122,14 @@ def _with_columns(tensor: EnsembleTensor, columns: Sequence[TypedColumn]) -> Ens
     tensor = with_fields(tensor, columns=names, columnTypes=tuple(column.type for column in columns))
     literal_values = {column.name: column.literal_values for column in columns if column.literal_values}
     tensor = with_fields(tensor, literalValues=literal_values or None)
+    if any(_needs_private_examples(column) for column in columns):
+        tensor = with_fields(tensor, publicExamples=False)
     return replace(tensor, examples=list_examples(columns))
+
+
+def _needs_private_examples(column: TypedColumn) -> bool:
+    """Return whether the server could take the user's values for categories. It never shows the examples of dates."""
+    return column.is_from_sample and column.type not in (ColumnType.DATE, ColumnType.TIMESTAMP)
 
 
 def list_examples(columns: Sequence[TypedColumn]) -> Names:

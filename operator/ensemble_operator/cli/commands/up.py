@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import math
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.server import API_KEY_VARIABLE
@@ -16,11 +14,16 @@ from ensemble_operator.local.foreground import Deployment, serve_manifest
 from ensemble_operator.messages import note
 from ensemble_operator.reports.optimization import suggest_optimization
 from ensemble_operator.reports.plan_tables import render_plan
-from ensemble_runtime.config import Datatype, Listen, RuntimeConfig, Serving, TensorSpec
+from ensemble_runtime.config import Listen, RuntimeConfig, Serving
+from ensemble_runtime.config.example_requests import (
+    build_v1_example,
+    build_v2_example,
+    can_build_example,
+    has_named_columns,
+)
 
-_EXAMPLE_LENGTH = 4
-"""Size of variable dimensions in the example request."""
 _MAX_EXAMPLE_VALUES = 256
+"""An example with more values in an input is too long for a terminal."""
 
 
 def serve(
@@ -76,7 +79,8 @@ def ready_message(config: RuntimeConfig, url: str) -> str:
 
 def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
     signature = config.request_signature
-    curl = f"curl -s {_curl_options(config.serving)}{url}/v2/models/{config.name}/infer"
+    curl = f"curl -s {_curl_options(config.serving)}{url}"
+    infer = f"{curl}/v2/models/{config.name}/infer"
     media_types = signature.inputs[0].media_types
     if media_types:
         file = "PHOTO.jpg" if media_types[0].startswith("image/") else "FILE"
@@ -86,13 +90,18 @@ def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
             f"ensemblectl predict {url} --data FOLDER" + (" --save RESULTS" if returns_files else ""),
         ]
         if len(signature.inputs) == 1:
-            commands.append(f"{curl} --data-binary @{file}" + (" -o RESULT" if returns_files else ""))
+            commands.append(f"{infer} --data-binary @{file}" + (" -o RESULT" if returns_files else ""))
         return commands
     suffix = "csv" if any(spec.text or spec.columns for spec in signature.inputs) else "npy"
     commands = [f"ensemblectl bench {url}", f"ensemblectl predict {url} --data ROWS.{suffix}"]
-    request = _example_request(signature.inputs)
-    if request is not None:
-        commands.append(f"{curl} -d {shlex.quote(request)}")
+    is_table = any(has_named_columns(spec) for spec in signature.inputs)
+    has_example = can_build_example(config, _MAX_EXAMPLE_VALUES)
+    if is_table and has_example:
+        commands.append(f"{curl}/v1/models/{config.name}:predict -d {_quote_json(build_v1_example(config))}")
+    elif is_table:
+        commands.append(f"{curl}/openapi.json")
+    elif has_example:
+        commands.append(f"{infer} -d {_quote_json(build_v2_example(config))}")
     return commands
 
 
@@ -101,13 +110,6 @@ def _curl_options(serving: Serving) -> str:
     return ca_option + (f'-H "Authorization: Bearer ${API_KEY_VARIABLE}" ' if serving.api_keys else "")
 
 
-def _example_request(specs: Sequence[TensorSpec]) -> str | None:
-    """Return a JSON request with one row of zeros, or None if it is too long for a terminal."""
-    inputs: list[dict[str, Any]] = []
-    for tensor in specs:
-        shape = [1, *(min(tensor.max_length, _EXAMPLE_LENGTH) if size == -1 else size for size in tensor.shape)]
-        if (count := math.prod(shape)) > _MAX_EXAMPLE_VALUES:
-            return None
-        data = tensor.texts(count) if tensor.text else [False if tensor.datatype is Datatype.BOOL else 0] * count
-        inputs.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape, "data": data})
-    return json.dumps({"inputs": inputs}, separators=(",", ":"))
+def _quote_json(document: object) -> str:
+    """Return a document as one word of a POSIX shell. It is ASCII, so a name cannot hold a terminal's control codes."""
+    return shlex.quote(json.dumps(document, separators=(",", ":")))

@@ -19,7 +19,7 @@ from ensemble_runtime.config.model_description import ColumnSignature, FeatureUs
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS
 from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 
 Columns = list[ColumnSignature]
 _Changes = Mapping[int, tuple[ColumnType, Sequence[str]]]

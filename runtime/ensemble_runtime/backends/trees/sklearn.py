@@ -22,7 +22,7 @@ from ensemble_runtime.backends.trees.model import Estimator, Forest, Tree, ident
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.versions.pins import parse_release
 

@@ -33,6 +33,7 @@ from ensemble_runtime.gateway.http.headers import (
 )
 from ensemble_runtime.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.gateway.protocol import metadata
+from ensemble_runtime.gateway.protocol.openapi import openapi_document
 from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
 from ensemble_runtime.gateway.service import InferenceService
@@ -159,7 +160,7 @@ class Endpoints:
 
     async def openapi(self, request: web.Request) -> web.Response:
         """Return the OpenAPI document."""
-        return _json_response(metadata.openapi_document(self._service.config))
+        return _json_response(openapi_document(self._service.config))
 
     async def live(self, request: web.Request) -> web.Response:
         """Report liveness: 503 with the reason if the runtime cannot recover by restarting its own processes."""

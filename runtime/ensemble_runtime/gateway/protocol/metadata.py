@@ -1,45 +1,24 @@
-"""Pure builders of the metadata, configuration, statistics and OpenAPI documents."""
+"""Pure builders of the metadata, configuration and statistics documents."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
 from importlib.metadata import version
-from itertools import cycle, islice
-from math import prod
 from typing import Any
 
 import orjson
 
-from ensemble_runtime.combine.disagreement import SIGNALS
-from ensemble_runtime.config import Datatype, DeviceKind, RuntimeConfig, TensorSpec
+from ensemble_runtime.config import DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
-from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
 
 _INSTANCE_KINDS = {DeviceKind.GPU: "KIND_GPU", DeviceKind.CPU: "KIND_CPU", DeviceKind.SIMULATED: "KIND_CPU"}
-Document = dict[str, Any]
-_GET_ENDPOINTS: dict[str, tuple[str, str]] = {
-    "/v2": ("Server", "the server's name, version and extensions"),
-    "/v2/health/live": ("Health", "liveness"),
-    "/v2/health/ready": ("Health", "readiness"),
-    "/v2/models": ("Ensemble", "the ensemble's name"),
-    "/v2/models/{model}": ("Ensemble", "the inputs and outputs"),
-    "/v2/models/{model}/ready": ("Health", "the ensemble's readiness"),
-    "/v2/models/{model}/config": ("Ensemble", "the model configuration in Triton's format"),
-    "/v2/models/{model}/stats": ("Ensemble", "the statistics in Triton's format"),
-    "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
-    "/v2/ensemble/load": ("Ensemble", "the request counters for autoscaling"),
-    "/v1/models": ("V1", "the ensemble's name"),
-    "/v1/models/{model}": ("V1", "the ensemble's readiness"),
-}
-_MAX_EXAMPLE_VALUES = 64
-"""The OpenAPI example is omitted if an input has more elements per row."""
 
 
 def server_metadata(config: RuntimeConfig) -> dict[str, Any]:
@@ -128,14 +107,10 @@ def _list_transform_parameters(config: RuntimeConfig) -> dict[str, str]:
         "timeout_ms": f"{config.serving.timeout_ms:.9g}",
         "max_body_bytes": str(config.serving.max_body_mib << 20),
     }
-    if not _has_member_outputs(config):
+    if not keeps_outputs(config):
         parameters["return_members"] = "false"
         parameters["disagreement"] = "false"
     return parameters
-
-
-def _has_member_outputs(config: RuntimeConfig) -> bool:
-    return not config.transforms or keeps_outputs(config)
 
 
 def _list_input_parameters(spec: ItemSpec) -> dict[str, str]:
@@ -235,153 +210,3 @@ def _config_tensor(spec: TensorSpec) -> dict[str, Any]:
 
 def _duration(count: int, nanoseconds: int) -> dict[str, int]:
     return {"count": count, "ns": nanoseconds}
-
-
-def openapi_document(config: RuntimeConfig) -> Document:
-    """Return the OpenAPI 3.1 document with this ensemble's tensors."""
-    paths: Document = {
-        path.format(model=config.name): {"get": _operation(tag, f"Returns {summary}.")}
-        for path, (tag, summary) in _GET_ENDPOINTS.items()
-    }
-    infer = _operation("Inference", "Runs inference.") | {"requestBody": _request_body(config)}
-    infer["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/Answer"})
-    paths[f"/v2/models/{config.name}/infer"] = {"post": infer}
-    if config.transforms:
-        paths["/v2/ensemble/progress/{id}"] = {"get": _describe_progress_operation()}
-    instances = {"type": "object", "required": ["instances"], "properties": {"instances": {"type": "array"}}}
-    body = {"required": True, "content": {"application/json": {"schema": instances}}}
-    paths[f"/v1/models/{config.name}:predict"] = {"post": _operation("V1", "Runs inference.") | {"requestBody": body}}
-    document: Document = {
-        "openapi": "3.1.0",
-        "info": {"title": config.name, "version": config.version, "summary": f"ensemblectl {version('ensemblectl')}"},
-        "paths": paths,
-        "components": {"schemas": _schemas(config)},
-    }
-    if config.serving.api_keys is not None:
-        document["components"]["securitySchemes"] = {"key": {"type": "http", "scheme": "bearer"}}
-        document["security"] = [{"key": []}]
-    return document
-
-
-def _operation(tag: str, summary: str) -> Document:
-    error = _response_object("The error.", {"$ref": "#/components/schemas/Error"})
-    return {
-        "tags": [tag],
-        "summary": summary,
-        "responses": {"200": _response_object("Success.", {}), "default": error},
-    }
-
-
-def _describe_progress_operation() -> Document:
-    operation = _operation("Inference", "Returns the finished fraction of a running request.")
-    return operation | {"parameters": [{"name": "id", "in": "path", "required": True, "schema": {"type": "string"}}]}
-
-
-def _response_object(description: str, schema: Document) -> Document:
-    return {"description": description, "content": {"application/json": {"schema": schema}}}
-
-
-def _request_body(config: RuntimeConfig) -> Document:
-    content: Document = {"schema": {"$ref": "#/components/schemas/Request"}}
-    inputs = config.request_signature.inputs
-    rows = [(spec, [1, *(1 if size == -1 else size for size in spec.shape)]) for spec in inputs]
-    if all(prod(shape) <= _MAX_EXAMPLE_VALUES and not spec.media_types for spec, shape in rows):
-        zeros = [
-            {
-                "name": spec.name,
-                "datatype": spec.datatype.value,
-                "shape": shape,
-                "data": _example_data(spec, shape),
-            }
-            for spec, shape in rows
-        ]
-        content["example"] = {"inputs": zeros}
-    file_types = inputs[0].media_types if len(inputs) == 1 else None
-    files: Document = {media_type: {} for media_type in file_types or ()}
-    return {"required": True, "content": files | {"application/json": content}}
-
-
-def _example_data(spec: TensorSpec, shape: list[int]) -> list[Any]:
-    count = prod(shape)
-    if spec.text and spec.column_types and not spec.examples:
-        return [DEFAULT_EXAMPLES[column_type][0] for column_type in islice(cycle(spec.column_types), count)]
-    return spec.texts(count) if spec.text else [False if spec.datatype is Datatype.BOOL else 0] * count
-
-
-def _schemas(config: RuntimeConfig) -> Document:
-    parameters = {"type": "object", "description": "See docs/reference/inference-api.md."}
-    signature = config.request_signature
-    input_schemas = [_tensor_schema(spec) for spec in signature.inputs if not spec.is_file]
-    input_schemas += [_files_schema(spec) for spec in signature.inputs if spec.media_types]
-    inputs = {"type": "array", "minItems": len(signature.inputs), "items": {"oneOf": input_schemas}}
-    output_names = [spec.name for spec in signature.outputs]
-    if _has_member_outputs(config):
-        suffixes = ("", *(f"@{member.name}" for member in config.members if not member.shadow))
-        output_names = [name + suffix for name in output_names for suffix in suffixes]
-        output_names += [f"disagreement.{signal}" for signal in SIGNALS]
-    requested = {
-        "type": "object",
-        "required": ["name"],
-        "properties": {"name": {"enum": output_names}, "parameters": parameters},
-    }
-    return {
-        "Request": {
-            "type": "object",
-            "required": ["inputs"],
-            "properties": {
-                "id": {"type": "string"},
-                "inputs": inputs,
-                "outputs": {"type": "array", "items": requested},
-                "parameters": parameters,
-            },
-        },
-        "Answer": {
-            "type": "object",
-            "required": ["model_name", "outputs"],
-            "properties": {
-                "model_name": {"const": config.name},
-                "model_version": {"type": "string"},
-                "id": {"type": "string"},
-                "parameters": parameters,
-                "outputs": {
-                    "type": "array",
-                    "items": {"anyOf": [*(_tensor_schema(o) for o in signature.outputs), _extra_output_schema()]},
-                },
-            },
-        },
-        "Error": {"type": "object", "required": ["error"], "properties": {"error": {"type": "string"}}},
-    }
-
-
-def _tensor_schema(spec: TensorSpec) -> Document:
-    sizes = [
-        {"type": "integer", "minimum": 1},
-        *({"const": s} if s > 0 else {"maximum": spec.max_length} for s in spec.shape),
-    ]
-    number_type = "number" if spec.datatype.fractions else "integer"
-    kind = {Datatype.BOOL: "boolean", Datatype.BYTES: "string"}.get(spec.datatype, number_type)
-    return _tensor_object(
-        {"const": spec.name},
-        {"const": spec.datatype.value},
-        {"type": "array", "prefixItems": sizes, "minItems": len(sizes), "maxItems": len(sizes)},
-        {"type": "array", "description": "Nested or flat.", "items": {"type": [kind, "array"]}},
-    )
-
-
-def _files_schema(spec: TensorSpec) -> Document:
-    return _tensor_object(
-        {"const": spec.name},
-        {"const": Datatype.BYTES.value},
-        {"type": "array", "items": {"type": "integer", "minimum": 1}, "minItems": 1, "maxItems": 2},
-        {"type": "array", "description": "One file for each item, in base64."},
-    )
-
-
-def _extra_output_schema() -> Document:
-    """Return the schema of optional outputs: member outputs, disagreement signals and classifications."""
-    return _tensor_object({"type": "string"}, {"type": "string"}, {"type": "array"}, {"type": "array"})
-
-
-def _tensor_object(name: Document, datatype: Document, shape: Document, data: Document) -> Document:
-    properties = {"name": name, "datatype": datatype, "shape": shape, "data": data}
-    return {"type": "object", "required": ["name", "datatype", "shape", "data"], "properties": properties}

@@ -16,8 +16,8 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.errors import DataError, ModelInvalidError
 from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.parsing import NULL_WORDS
-from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 
 _CATEGORY_BYTES = 256
 _HEADROOM = 2
