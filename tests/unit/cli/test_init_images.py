@@ -22,6 +22,8 @@ from ensemble_operator.choices import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import ImagePreprocessing
 from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.vision.image_files import open_image
+from ensemble_runtime.vision.images import infer_layout
 from support.vision import encode_photo, make_photo
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -103,15 +105,79 @@ def test_preprocessed_member_is_profiled_by_combined_digest_and_checked(
 
 
 @pytest.mark.lengthy
-def test_image_option_requires_rgb_models(ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_image_option_requires_image_models(ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    done = ensemblectl("init", write_net(tmp_path / "a.onnx", 1, 8, 8), "--image", "8", "--normalize", "0-1")
+    done = ensemblectl("init", write_net(tmp_path / "a.onnx", 2, 8, 8), "--image", "8", "--normalize", "0-1")
     assert done.returncode == 68
     assert "--image requires a model" in done.stderr and done.stderr.count("\n") == 1
     assert list(tmp_path.glob("prepare*")) == []
     alone = ensemblectl("init", write_net(tmp_path / "b.onnx", 3, 8, 8), "--image", "8")
     assert alone.returncode == 68 and "--normalize" in alone.stderr
     assert ensemblectl("init", tmp_path / "b.onnx", "--image", "none").returncode == 2
+
+
+def write_gray_net(path: Path, row: str) -> Path:
+    network = f"""<ir_version: 8, opset_import: ["" : 17]> net (float[N,{row}] x) => (float[N,3] y) {{
+        flat = Flatten(x)
+        columns = Constant<value = int64[3] {{0, 9, 20}}>()
+        picked = Gather<axis = 1>(flat, columns)
+        y = Softmax(picked)
+    }}"""
+    onnx.save(onnx.parser.parse_model(network), path)
+    return path
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("size", "has_rgb_member"), [("any", False), ("any", True), ("8", False), ("8", True)])
+def test_grayscale_models_get_the_pixels_of_torchvision(
+    ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: str, has_rgb_member: bool
+) -> None:
+    from torchvision import transforms
+
+    monkeypatch.chdir(tmp_path)
+    models = [write_gray_net(tmp_path / "a.onnx", "1,8,8"), write_gray_net(tmp_path / "b.onnx", "8,8,1")]
+    if has_rgb_member:
+        models.append(write_net(tmp_path / "c.onnx", 3, 8, 8))
+    settings = {"size": 8, "image_mean": [0.1307], "image_std": [0.3081]}
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps(settings))
+    done = ensemblectl("init", *models, "--image", size)
+    assert done.returncode == 0, done.stderr
+    spec = load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec
+
+    # An RGB input of a fixed size is resized before it is converted, so only a photo of that size is exact.
+    shape = (8, 8, 3) if has_rgb_member and size == "8" else (25, 40, 3)
+    photo = Image.fromarray(np.random.default_rng(0).integers(0, 256, shape, np.uint8))
+    file = encode_photo(photo)
+    if spec.transforms:
+        (row,) = load_chain(spec).start({"image": file}).take_rows(1)
+        inputs = row.inputs
+    else:
+        with open_image(BytesIO(file.tobytes()), "image") as image:
+            inputs = {"image": infer_layout(spec.inputs[0].shape, None).convert(image, "0-255")}
+
+    steps = [transforms.Grayscale(), transforms.Resize((8, 8)), transforms.ToTensor()]
+    expected = transforms.Compose([*steps, transforms.Normalize(0.1307, 0.3081)])(photo).numpy()
+    for member, layout in zip(spec.members[:2], [(1, 8, 8), (8, 8, 1)], strict=True):
+        graph = onnxruntime.InferenceSession(member.prepare.uri.removeprefix("file://"))
+        (pixels,) = graph.run(None, {"image": inputs[member.columns[0] if member.columns else "image"][None]})
+        np.testing.assert_allclose(pixels[0], expected.reshape(layout), atol=1e-5)
+
+
+@pytest.mark.lengthy
+def test_grayscale_model_rejects_an_rgb_normalization(
+    ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    done = ensemblectl("init", write_gray_net(tmp_path / "a.onnx", "1,8,8"), "--image", "8", "--normalize", "imagenet")
+    assert done.returncode == 68
+    assert "grayscale" in done.stderr
+
+
+def test_graph_converts_to_gray_as_pillow_does() -> None:
+    colors = np.random.default_rng(0).integers(0, 256, (300, 300, 3), np.uint8)
+    graph = ImageGraph(300, 300, Normalization.BYTES, channels_last=False, channels=1)
+    (pixels,) = onnxruntime.InferenceSession(graph.content()).run(None, {"image": colors[None]})
+    np.testing.assert_allclose(pixels[0, 0], Image.fromarray(colors).convert("L"), atol=1e-3)
 
 
 @pytest.mark.parametrize("normalize", Normalization)

@@ -14,6 +14,8 @@ from ensemble_runtime.config.model_description import ImagePreprocessing
 from ensemble_runtime.errors import ModelUnavailableError
 
 _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
+_LUMA_WEIGHTS = (19595 / 2**16, 38470 / 2**16, 7471 / 2**16)
+"""Pillow's weights of red, green and blue. Their sums with 8-bit values are exact in FP32."""
 
 _Statistics = tuple[tuple[float, ...], tuple[float, ...]]
 
@@ -21,7 +23,9 @@ _Statistics = tuple[tuple[float, ...], tuple[float, ...]]
 class _GraphBuilder:
     """Collects the nodes and initializers of a preprocessing graph. Their order and names determine its digest."""
 
-    def __init__(self) -> None:
+    def __init__(self, image_channels: int, channels: int) -> None:
+        self._image_channels = image_channels
+        self.channels = channels
         self._nodes: list[tuple[str, list[str], str, dict[str, Any]]] = []
         self._constants: list[tuple[str, Any, str]] = []
 
@@ -41,7 +45,11 @@ class _GraphBuilder:
         graph = helper.make_graph(
             [helper.make_node(name, inputs, [output], **options) for name, inputs, output, options in self._nodes],
             "image",
-            [helper.make_tensor_value_info("image", TensorProto.UINT8, ["rows", "height", "width", 3])],
+            [
+                helper.make_tensor_value_info(
+                    "image", TensorProto.UINT8, ["rows", "height", "width", self._image_channels]
+                )
+            ],
             [helper.make_tensor_value_info("pixels", TensorProto.FLOAT, ["rows", *shape])],
             [numpy_helper.from_array(np.array(values, dtype), name) for name, values, dtype in self._constants],
         )
@@ -50,13 +58,23 @@ class _GraphBuilder:
         return content
 
 
+def _convert_to_gray(graph: _GraphBuilder, output: str) -> None:
+    """Convert RGB as Pillow's `convert("L")` does, including its rounding."""
+    graph.add("Mul", ["rgb", "luma_weights"], "weighted")
+    graph.add("ReduceSum", ["weighted", "channel_axis"], "luma")
+    graph.add("Add", ["luma", "half"], "raised")
+    graph.add("Floor", ["raised"], output)
+    graph.add_constants("float32", luma_weights=[[[weight]] for weight in _LUMA_WEIGHTS], half=0.5)
+    graph.add_constants("int64", channel_axis=[1])
+
+
 def _resize(graph: _GraphBuilder, height: int, width: int, output: str, **attributes: Any) -> None:
     """Resize the whole image without preserving its aspect ratio."""
     # Pass the full size: ONNX Runtime moves a Transpose incorrectly past a Resize that has `axes`.
     graph.add("Shape", ["colours"], "rows", start=0, end=1)
     graph.add("Concat", ["rows", "plane"], "size", axis=0)
     graph.add("Resize", ["colours", "", "", "size"], output, antialias=1, **attributes)
-    graph.add_constants("int64", plane=[3, height, width])
+    graph.add_constants("int64", plane=[graph.channels, height, width])
 
 
 def _resize_as_published(graph: _GraphBuilder, images: ImagePreprocessing) -> None:
@@ -119,6 +137,10 @@ class ImageGraph:
     channels_last: bool
     resizes: bool = True
     """False if the images already have the model's size, because the transform Photo has resized them."""
+    channels: int = 3
+    """The model's channels: 3 for RGB, or 1 for grayscale."""
+    image_channels: int = 3
+    """The channels of the graph's input. A grayscale model gets RGB images if other members need them."""
 
     @property
     def statistics(self) -> _Statistics:
@@ -130,7 +152,7 @@ class ImageGraph:
     @property
     def is_bgr(self) -> bool:
         """Whether the graph reverses the channels."""
-        return isinstance(self.trained_with, ImagePreprocessing) and self.trained_with.is_bgr
+        return self.channels == 3 and isinstance(self.trained_with, ImagePreprocessing) and self.trained_with.is_bgr
 
     @property
     def file(self) -> str:
@@ -139,20 +161,26 @@ class ImageGraph:
         steps = (
             _preprocessing_slug(self.trained_with) if self.resizes else f"normalize-{_name_statistics(self.statistics)}"
         )
-        order = "-bgr" if self.is_bgr else ""
-        return f"prepare-image-{self.height}x{self.width}-{steps}{order}{channels_last}.onnx"
+        colors = "-bgr" if self.is_bgr else ""
+        if self.channels == 1:
+            colors = "-gray" if self.image_channels == 1 else "-rgb-to-gray"
+        return f"prepare-image-{self.height}x{self.width}-{steps}{colors}{channels_last}.onnx"
 
     def content(self) -> bytes:
         """Serialize the graph deterministically."""
         import numpy as np
         from onnx import TensorProto
 
-        graph, size = _GraphBuilder(), (self.height, self.width)
+        graph, size = _GraphBuilder(self.image_channels, self.channels), (self.height, self.width)
         graph.add("Cast", ["image"], "fractions", to=TensorProto.FLOAT)
-        graph.add("Transpose", ["fractions"], "colours" if self.resizes else "scaled", perm=[0, 3, 1, 2])
+        planes = "colours" if self.resizes else "scaled"
+        converts_to_gray = self.channels < self.image_channels
+        graph.add("Transpose", ["fractions"], "rgb" if converts_to_gray else planes, perm=[0, 3, 1, 2])
+        if converts_to_gray:
+            _convert_to_gray(graph, planes)
         if self.resizes:
             self._add_resizing(graph)
-        mean, deviation = 255 * np.array(self.statistics, np.float32).reshape(2, 3, 1, 1)
+        mean, deviation = 255 * np.array(self.statistics, np.float32).reshape(2, 3, 1, 1)[:, : self.channels]
         graph.add_constants("float32", mean=mean, deviation=deviation)
         if self.is_bgr:
             graph.add("Gather", ["scaled", "order"], "reversed", axis=1)
@@ -161,7 +189,7 @@ class ImageGraph:
         graph.add("Div", ["centred", "deviation"], "planes" if self.channels_last else "pixels")
         if self.channels_last:
             graph.add("Transpose", ["planes"], "pixels", perm=[0, 2, 3, 1])
-        return graph.serialize((*size, 3) if self.channels_last else (3, *size))
+        return graph.serialize((*size, self.channels) if self.channels_last else (self.channels, *size))
 
     def _add_resizing(self, graph: _GraphBuilder) -> None:
         if isinstance(self.trained_with, Normalization):

@@ -29,16 +29,21 @@ def infer_image_signature(
         hints: The options that override the evidence.
 
     Raises:
-        ModelInvalidError: A model does not accept RGB images, its preprocessing is unknown, or the models are
-            incompatible.
+        ModelInvalidError: A model does not accept images, its preprocessing is unknown, or the models are incompatible.
     """
-    wrapped = [_with_image_input(model, size, normalize) for model in models]
-    inferred = infer_signature([model for model, _ in wrapped], hints)
+    graphs = tuple(_choose_model_graph(model, size, normalize) for model in models)
+    # Only for RGB input does the runtime limit the memory of very narrow images of any size.
+    is_gray = size != -1 and all(graph.channels == 1 for graph in graphs)
+    channels = 1 if is_gray else 3
+    graphs = tuple(replace(graph, image_channels=channels) for graph in graphs)
+    pixels = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, channels))
+    inferred = infer_signature([model.with_input(pixels) for model in models], hints)
     comment = "any size up to maxLength" if size == -1 else "shape [-1, -1, 3] accepts any size"
-    image = replace(inferred.inputs[0], comment=f"RGB from 0 to 255; {comment}")
+    image = replace(
+        inferred.inputs[0], comment="grayscale from 0 to 255" if is_gray else f"RGB from 0 to 255; {comment}"
+    )
     overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     signature = replace(inferred, inputs=(image,), overrides=overrides)
-    graphs = tuple(graph for _, graph in wrapped)
     if size == -1:
         signature, graphs = add_photo_transform(signature, graphs)
     for model, graph in zip(models, graphs, strict=True):
@@ -62,26 +67,31 @@ def _check_against_published(model: InspectedModel, graph: ImageGraph, decisions
         decisions.add(f"{model.file}: {images.guess}; {_REMEDY}", is_guess=True)
 
 
-def _with_image_input(
-    model: InspectedModel, size: int, normalize: Normalization | None
-) -> tuple[InspectedModel, ImageGraph]:
-    """Return the model with a raw image as its input, and the graph that preprocesses that image.
+def _choose_model_graph(model: InspectedModel, size: int, normalize: Normalization | None) -> ImageGraph:
+    """Return the graph that preprocesses an RGB image for a model.
 
     Raises:
-        ModelInvalidError: The model does not accept RGB images, or its preprocessing is unknown.
+        ModelInvalidError: The model does not accept RGB or grayscale images, or its preprocessing is unknown.
     """
     shapes = [tensor.shape or () for tensor in model.inputs]
     row = shapes[0][1:] if len(shapes) == 1 else ()
     is_float = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
-    if len(row) != 3 or 3 not in (row[0], row[2]) or not is_float:
+    outer_sizes = (row[0], row[2]) if len(row) == 3 else ()
+    channels = 3 if 3 in outer_sizes else 1
+    if channels not in outer_sizes or not is_float:
         raise ModelInvalidError(
-            f"{model.file}: --image requires a model with one float input of shape [3, height, width] "
-            f"or [height, width, 3]; this one takes {model.format_inputs()}"
+            f"{model.file}: --image requires a model with one float input of shape [channels, height, width] "
+            f"or [height, width, channels], with 1 or 3 channels; this one takes {model.format_inputs()}"
         )
-    channels_last = row[0] != 3
-    image = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, 3))
+    channels_last = row[0] != channels
     graph = _choose_graph(model, row[:2] if channels_last else row[1:], size, normalize, channels_last)
-    return model.with_input(image), graph
+    differs_by_channel = any(len(set(values)) > 1 for values in graph.statistics)
+    if channels == 1 and differs_by_channel:
+        raise ModelInvalidError(
+            f"{model.file}: got a normalization for RGB, and the model takes grayscale; pass --normalize 0-1, 0-255 or "
+            "inception, or state one `image_mean` and `image_std` in a preprocessor_config.json beside it"
+        )
+    return replace(graph, channels=channels)
 
 
 def _choose_graph(

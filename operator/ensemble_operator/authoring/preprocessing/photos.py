@@ -38,6 +38,7 @@ class _View:
 
     height: int
     width: int
+    channels: int
     resize: Resize
 
 
@@ -50,7 +51,9 @@ def add_photo_transform(
     """
     views = list(map(_find_view, graphs))
     names = _name_inputs(views)
-    inputs = tuple(EnsembleTensor(name, Datatype.UINT8, (view.height, view.width, 3)) for view, name in names.items())
+    inputs = tuple(
+        EnsembleTensor(name, Datatype.UINT8, (view.height, view.width, view.channels)) for view, name in names.items()
+    )
     options = _declare_options(names)
     masks = _derive_masks(signature.outputs)
     outputs = (*signature.outputs, *masks)
@@ -78,7 +81,7 @@ def add_photo_transform(
     if options:
         transform["options"] = options
     with_photos = replace(signature, inputs=inputs, outputs=outputs, overrides=overrides, transforms=(transform,))
-    return with_photos, tuple(replace(graph, resizes=False) for graph in graphs)
+    return with_photos, tuple(replace(graph, resizes=False, image_channels=graph.channels) for graph in graphs)
 
 
 def shrinks_photos(spec: EnsembleSpec) -> bool:
@@ -100,14 +103,14 @@ def enable_reduced_decoding(text: str, spec: EnsembleSpec) -> str:
 def _find_view(graph: ImageGraph) -> _View:
     published = graph.trained_with
     if isinstance(published, Normalization):
-        return _View(graph.height, graph.width, Resize())
+        return _View(graph.height, graph.width, graph.channels, Resize())
     usual_filter = Interpolation.BICUBIC if published.cubic else Interpolation.BILINEAR
     resize = Resize(interpolation=Interpolation(published.other_filter or usual_filter))
     size = published.resized if published.shortest is None else (published.shortest,)
     if size is not None:
         rounding = CropRounding.HALF_TO_EVEN if published.halves_to_even else CropRounding.DOWN
         resize = resize.model_copy(update={"size": size, "crop_rounding": rounding})
-    return _View(graph.height, graph.width, resize)
+    return _View(graph.height, graph.width, graph.channels, resize)
 
 
 def _name_inputs(views: Sequence[_View]) -> dict[_View, str]:

@@ -103,9 +103,10 @@ class _Settings:
             self.reject(name)
 
     def read_channels(self, name: str, supported: Any, default: float | None = None) -> tuple[float, ...]:
-        """Return a value for each of the three channels."""
-        values = self.read(name, supported | tuple[supported, supported, supported], default)
-        return values if isinstance(values, tuple) else (values,) * 3
+        """Return a value for each of the three channels. A grayscale model states only one."""
+        values = self.read(name, supported | tuple[supported] | tuple[supported, supported, supported], default)
+        channels = values if isinstance(values, tuple) else (values,)
+        return channels * 3 if len(channels) == 1 else channels
 
     def reject(self, name: str, reason: str = "is not supported") -> NoReturn:
         if name not in self.entries:

@@ -154,7 +154,8 @@ def _find_fixed_size(subject: PhotoSubject) -> tuple[int, ...] | None:
 
 
 def _open_network(subject: PhotoSubject) -> Callable[[Array], Outputs]:
-    if subject.input_shape[:1] == (1,):
+    outer_sizes = subject.input_shape[::2]
+    if 1 in outer_sizes and 3 not in outer_sizes:
         raise NoReferenceError("the published preprocessing is for RGB, and the model has one channel; use --expected")
     network = open_network(subject.path, subject.format)
     if _is_channels_last(subject):
