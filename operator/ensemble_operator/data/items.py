@@ -26,6 +26,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.vision.image_files import open_image
+from ensemble_runtime.vision.image_formats import IMAGE_FORMATS
 from ensemble_runtime.vision.images import infer_layout
 
 
@@ -84,7 +85,7 @@ def _check_options(server: ServedModel, options: DataOptions) -> None:
 
 @dataclass(frozen=True)
 class ConvertedImage:
-    """An image in a format that the server does not decode, such as WebP or TIFF. It is sent as a PNG."""
+    """An image in a format that the server does not decode, or too large for a request. It is sent as a PNG."""
 
     file: DataFile
     max_bytes: int | None
@@ -112,8 +113,21 @@ class ConvertedImage:
 def _to_accepted_file(file: DataFile, media_types: Sequence[str], max_bytes: int | None) -> ListedFile:
     if "image/png" not in media_types or "image/*" in media_types or not file.is_image:
         return file
-    is_accepted = mimetypes.guess_type(file.name)[0] in media_types
-    return file if is_accepted else ConvertedImage(file, max_bytes)
+    media_type = _find_media_type(file)
+    is_too_large = max_bytes is not None and file.size > max_bytes
+    may_shrink = media_type not in ("image/jpeg", "image/png")
+    if media_type not in media_types or (is_too_large and may_shrink):
+        return ConvertedImage(file, max_bytes)
+    return file
+
+
+def _find_media_type(file: DataFile) -> str | None:
+    """Return an image's media type by its suffix. `mimetypes` alone knows other types on each machine."""
+    pillow_name = import_pillow().registered_extensions().get(Path(file.path).suffix.lower())
+    for image_format in IMAGE_FORMATS:
+        if image_format.pillow_name == pillow_name:
+            return image_format.media_type
+    return mimetypes.guess_type(file.name)[0]
 
 
 def to_file_inputs(items: Sequence[Item], server: ServedModel) -> dict[str, NDArray[Any]]:

@@ -13,13 +13,14 @@ from collections.abc import Mapping
 from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES, BufferedRequest, LargeBodyBuffer, view_body
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
-from ensemble_runtime.gateway.protocol.images import is_image
+from ensemble_runtime.gateway.protocol.images import find_image_layout, is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.packing import write_packed
 from ensemble_runtime.gateway.protocol.parser import InferRequest, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.gateway.response import ResponseTemplate
 from ensemble_runtime.gateway.service import InferenceService
+from ensemble_runtime.vision.image_formats import FORMAT_NAMES
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
@@ -227,7 +228,7 @@ class BodyBuffer:
         return None if file_request is None else (file_request, start)
 
     def has_image(self) -> bool:
-        """Return whether the body is a JPEG or PNG file."""
+        """Return whether the body is an image file."""
         return self._json_bytes is None and is_image(view_body(self._data))
 
     def is_large(self) -> bool:
@@ -250,6 +251,8 @@ class BodyBuffer:
             request = self._parse_raw(body)
         elif self.has_image():
             request = parser.parse_image(body, self._query or {}, is_v1=self._is_v1)
+        elif self._is_unknown_file(body):
+            raise bad_request(f"the request is not valid JSON, and not an image in one of the formats {FORMAT_NAMES}")
         elif self._is_v1:
             request = parser.parse_v1(body)
         else:
@@ -280,6 +283,13 @@ class BodyBuffer:
         if self._service.parse_file is None:
             return not is_image(start)
         return bytes(start[:_SNIFFED_BYTES]).lstrip()[:1] in (b"{", b"")
+
+    def _is_unknown_file(self, body: memoryview) -> bool:
+        """Return whether a body that is no known image was probably meant as one."""
+        looks_like_json = bytes(body[:_SNIFFED_BYTES]).lstrip()[:1] in (b"{", b"[", b"")
+        if looks_like_json or self._json_bytes is not None or is_gzip(body):
+            return False
+        return not self._service.config.transforms and find_image_layout(self._service.inputs) is not None
 
     def _parse_file(self, start: memoryview | bytes, size: int) -> InferRequest | None:
         """Return the request if the body is a file for the transforms."""

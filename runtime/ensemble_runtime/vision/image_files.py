@@ -22,6 +22,9 @@ _ORIENTATION = 274
 _TIFF_WIDTH = 256
 _TIFF_HEIGHT = 257
 _TIFF_BITS = 258
+_TIFF_TILE_WIDTH = 322
+_TIFF_TILE_HEIGHT = 323
+_MAX_PADDED_TILE_SIDE = 4096
 _TRANSPOSITIONS = {
     2: "FLIP_LEFT_RIGHT",
     3: "ROTATE_180",
@@ -120,6 +123,8 @@ def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | N
         with Image.open(BytesIO(content), formats=formats) as image:
             if _has_deep_pixels(image, content[:_HEADER_BYTES]):
                 raise DataError(f"{source}: got more than 8 bits per channel; save it with 8 bits, or as a .npy array")
+            if _has_oversized_tiles(image):
+                raise DataError(f"{source}: its TIFF tiles are far larger than the image; save it without tiles")
             image.info.update(metadata)
             orientation = _read_orientation(image)
             width, height = _get_stored_size(image)
@@ -201,6 +206,15 @@ def _get_stored_size(image: Any) -> Size:
     if image.format == "TIFF":  # recent versions of Pillow report the upright size
         return int(image.tag_v2[_TIFF_WIDTH]), int(image.tag_v2[_TIFF_HEIGHT])
     return image.width, image.height
+
+
+def _has_oversized_tiles(image: Any) -> bool:
+    """Return whether decoding one tile would need more memory than the image's size suggests."""
+    if image.format != "TIFF":
+        return False
+    tile = image.tag_v2.get(_TIFF_TILE_WIDTH, 0), image.tag_v2.get(_TIFF_TILE_HEIGHT, 0)
+    width, height = _get_stored_size(image)
+    return int(tile[0]) * int(tile[1]) > max(2 * width * height, _MAX_PADDED_TILE_SIDE**2)
 
 
 def _has_deep_pixels(image: Any, header: bytes) -> bool:

@@ -19,6 +19,7 @@ from tritonclient.utils import InferenceServerException, np_to_triton_dtype, ser
 from ensemble_operator.choices import PixelRange
 from ensemble_operator.client.server import discover_model
 from ensemble_operator.data.images import list_images
+from ensemble_runtime.vision.image_formats import FORMAT_NAMES, IMAGE_FORMATS
 from ensemble_runtime.vision.images import ImageLayout
 
 Start = Callable[..., Any]
@@ -249,6 +250,11 @@ def encode_image(size: tuple[int, int], kind: str = "PNG", mode: str = "RGB", or
     return file.getvalue()
 
 
+def list_installed_formats() -> list[str]:
+    Image.init()
+    return [image_format.pillow_name for image_format in IMAGE_FORMATS if image_format.pillow_name in Image.SAVE]
+
+
 @pytest.mark.parametrize(
     ("tensor", "pixels"),
     [
@@ -268,6 +274,7 @@ def test_image_body_gives_the_same_row_as_the_cli(
         encode_image((20, 10), mode="P", orientation=8),
         encode_image((60, 40), "JPEG", orientation=6),
         encode_image((20, 10), "JPEG", "CMYK"),
+        *(encode_image((20, 10), kind, orientation=6) for kind in list_installed_formats()),
     ):
         (tmp_path / "image.png").write_bytes(image)
         expected = list_images(tmp_path).rows(model, pixels, resize=True)["x"]
@@ -284,6 +291,16 @@ def test_image_is_turned_upright_and_resizing_is_reported(start: Start) -> None:
     assert "64 x 16" in get_error(served.post(encode_image((64, 16)), path=f"{INFER}?resize=false"))
     outputs = served.post(image, path=f"{INFER}?return_members=true&classification=2").json["outputs"]
     assert [(output["name"], output["shape"]) for output in outputs] == [("y0", [1, 2]), ("y0@a", [1, 2])]
+
+
+def test_every_image_format_has_the_same_limits(start: Start) -> None:
+    served = start_echo(start, make_tensor("x", "UINT8", 8, 8, 3), serving={"maxBodyMib": 1})
+    for kind in list_installed_formats():
+        huge = BytesIO()
+        Image.new("L", (1000, 501)).save(huge, kind)
+        assert "501000 pixels" in get_error(served.post(huge.getvalue()), 413), kind
+    for kind in ("TGA", "EPS"):
+        assert FORMAT_NAMES in get_error(served.post(encode_image((8, 8), kind)))
 
 
 @pytest.mark.filterwarnings("ignore:Corrupt EXIF", "ignore:Tag data larger than file")

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.data.items import is_item_data, list_items
+from ensemble_operator.data.items import is_item_data, list_items, to_file_inputs
 from ensemble_operator.data.result_files import ResultWriter
 from ensemble_operator.scoring.dataset import split_items
 from ensemble_operator.scoring.parts import PartStore
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config.transforms.photo import MEDIA_TYPES
 from ensemble_runtime.errors import DataError
 
 PHOTO = TensorMetadata("image", Datatype.UINT8, (-1, -1, 3), media_types=("image/jpeg", "image/png"))
@@ -34,6 +37,25 @@ def test_every_item_has_a_stem_of_its_own(tmp_path: Path) -> None:
 
     assert [item.stem for item in items] == ["a.jpg", "a.png", "a.png.jpg", "b"]
     assert is_item_data(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "media_types", "max_bytes", "is_converted"),
+    [
+        ("a.bmp", MEDIA_TYPES, None, False),
+        ("a.bmp", MEDIA_TYPES, 1000, True),
+        ("a.bmp", PHOTO.media_types, None, True),
+        ("a.tga", MEDIA_TYPES, None, True),
+    ],
+    ids=["accepted", "too large", "earlier server", "rare format"],
+)
+def test_image_is_converted_only_if_the_server_would_reject_it(
+    tmp_path: Path, name: str, media_types: tuple[str, ...], max_bytes: int | None, is_converted: bool
+) -> None:
+    Image.new("RGB", (64, 64)).save(tmp_path / name)
+    server = replace(SERVER, inputs=(replace(PHOTO, media_types=media_types),), max_body_bytes=max_bytes)
+    (file,) = to_file_inputs(list_folder(tmp_path), server)["image"]
+    assert file.read().startswith(b"\x89PNG") == is_converted
 
 
 def test_arrays_are_sent_as_tensors(tmp_path: Path) -> None:

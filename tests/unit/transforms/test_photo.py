@@ -20,6 +20,7 @@ from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
 from ensemble_runtime.transforms.vision import photo_outputs
 from ensemble_runtime.vision import photo_pixels
 from ensemble_runtime.vision.image_files import open_image
+from ensemble_runtime.vision.image_formats import FORMAT_NAMES
 from support.vision import (
     BOXES,
     SCORES,
@@ -233,6 +234,28 @@ def test_corrupt_file_is_an_invalid_item(content: bytes) -> None:
     with pytest.raises(InvalidItemError, match="image: ") as error:
         prepare_row(np.frombuffer(content, np.uint8))
     assert not isinstance(error.value, ItemTooLargeError)
+
+
+@pytest.mark.parametrize("kind", ["WEBP", "BMP", "GIF", "TIFF", "JPEG2000", "PPM"])
+def test_other_formats_equal_pillow_within_the_same_limit(kind: str) -> None:
+    file = encode_photo(make_noise((24, 24)), kind)
+    np.testing.assert_array_equal(prepare_row(file), Image.open(BytesIO(file.tobytes())).convert("RGB"))
+    with pytest.raises(ItemTooLargeError, match="maxPixels"):
+        prepare_row(file, maxPixels=500)
+
+
+def test_unsupported_format_gets_the_list_of_formats() -> None:
+    with pytest.raises(InvalidItemError, match=FORMAT_NAMES):
+        prepare_row(encode_photo(make_noise((24, 24)), "EPS"))
+
+
+def test_small_tiff_with_huge_tiles_is_rejected() -> None:
+    # Pillow writes no tiles, so two private tags are renamed to TileWidth and TileLength.
+    content = encode_photo(Image.new("RGB", (24, 24)), "TIFF", tiffinfo={65000: 16384, 65001: 16384}).tobytes()
+    for private, tag in ((65000, 322), (65001, 323)):
+        content = content.replace(private.to_bytes(2, "little"), tag.to_bytes(2, "little"))
+    with pytest.raises(InvalidItemError, match="tiles"):
+        prepare_row(np.frombuffer(content, np.uint8))
 
 
 def write_png_header(path: Path, width: int, height: int) -> Path:

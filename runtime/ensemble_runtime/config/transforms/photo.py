@@ -22,12 +22,13 @@ from ensemble_runtime.config.transforms.spatial import (
 )
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.vision.image_files import ImageFile, Size
+from ensemble_runtime.vision.image_formats import IMAGE_FORMATS
 from ensemble_runtime.vision.images import ImageLayout, infer_layout
 from ensemble_runtime.vision.photo_geometry import Placement
 
 PHOTO_INPUT = "image"
 """The name of a request's input, if the members have several."""
-MEDIA_TYPES = ("image/jpeg", "image/png")
+MEDIA_TYPES = tuple(image_format.media_type for image_format in IMAGE_FORMATS)
 
 _REDUCING_GAP = 2
 """A reduced JPEG is at least this many times as large as needed, so that the resize filter still shapes the result."""
@@ -99,7 +100,7 @@ class Resize(Schema):
 
 
 class PhotoOptions(TransformOptions):
-    """Accepts JPEG files, PNG files and RGB pixels of any size, and returns boxes and masks in the photo's pixels."""
+    """Accepts image files and RGB pixels of any size, and returns boxes and masks in the photo's pixels."""
 
     type_name = "Photo"
     implementation = "ensemble_runtime.transforms.vision.photo:Photo"

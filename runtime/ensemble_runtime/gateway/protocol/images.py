@@ -1,4 +1,4 @@
-"""JPEG and PNG request bodies.
+"""Request bodies that are image files.
 
 Parsing reads only the image's header. The pixels are decoded once the request has its arena rows, so that queued
 requests hold no decoded images.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from io import BytesIO
 from typing import Any
 
 from numpy.typing import NDArray
@@ -16,18 +15,25 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import RequestError, bad_request
-from ensemble_runtime.vision.image_files import open_image
+from ensemble_runtime.vision.image_formats import detect_format, open_request_image
 from ensemble_runtime.vision.images import PIXEL_RANGES, ImageLayout, infer_layout
 
 PIXELS_PER_MIB = 500_000
 """The pixel limit for each MiB of `serving.maxBodyMib`."""
-_SIGNATURES = (b"\xff\xd8\xff", b"\x89PNG")
-_FORMATS = ("JPEG", "PNG")
 
 
 def is_image(body: bytes | bytearray | memoryview) -> bool:
-    """Return whether a body starts like a JPEG or PNG file. Content-Type is ignored, since curl sends a default."""
-    return bytes(body[:4]).startswith(_SIGNATURES)
+    """Return whether a body starts like an image file. Content-Type is ignored, since curl sends a default."""
+    return detect_format(body) is not None
+
+
+def find_image_layout(inputs: Sequence[TensorSpec]) -> ImageLayout | None:
+    """Return the layout of the only input, or None if the inputs cannot hold an image."""
+    spec = inputs[0]
+    holds_bytes = spec.datatype not in (Datatype.BYTES, Datatype.BOOL, Datatype.INT8)
+    if len(inputs) != 1 or spec.columns or not holds_bytes:
+        return None
+    return infer_layout(spec.shape, spec.max_length)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +41,7 @@ class EncodedImage:
     """An image that has passed the checks of its header.
 
     Attributes:
-        data: The JPEG or PNG file.
+        data: The file.
         layout: The layout of the input.
         pixels: The value range of the input.
         shape: The shape of the decoded row.
@@ -55,7 +61,7 @@ class EncodedImage:
             RequestError: 400 if the image is corrupt.
         """
         try:
-            with open_image(BytesIO(self.data), "image", _FORMATS) as image:
+            with open_request_image(self.data, "image") as image:
                 return self.layout.convert(image, self.pixels)
         except DataError as error:
             raise bad_request(error.message) from None
@@ -67,7 +73,7 @@ def read_image_header(
     """Check an image body against the ensemble's input.
 
     Args:
-        body: The JPEG or PNG file.
+        body: The file.
         inputs: The ensemble's inputs.
         options: The query parameters, of which `pixels` and `resize` are read.
         max_pixels: The limit on width times height.
@@ -76,9 +82,8 @@ def read_image_header(
         RequestError: 413 if the image has too many pixels, and 400 for any other problem.
     """
     spec = inputs[0]
-    layout = infer_layout(spec.shape, spec.max_length)
-    holds_bytes = spec.datatype not in (Datatype.BYTES, Datatype.BOOL, Datatype.INT8)
-    if len(inputs) != 1 or layout is None or spec.columns or not holds_bytes:
+    layout = find_image_layout(inputs)
+    if layout is None:
         signature = ", ".join(f"'{x.name}' {x.datatype} {list(x.shape)}" for x in inputs)
         raise bad_request(f"the body is an image, but the ensemble's inputs are {signature}; send tensors as JSON")
     pixels = options.get("pixels", None if spec.datatype.fractions else "0-255")
@@ -93,7 +98,7 @@ def read_image_header(
         raise bad_request("resize: expected true or false")
     data = bytes(body)
     try:
-        with open_image(BytesIO(data), "image", _FORMATS) as image:
+        with open_request_image(data, "image") as image:
             size = image.size
         if (count := size[0] * size[1]) > max_pixels:
             message = f"image: got {count} pixels, expected at most {max_pixels}; resize it or raise serving.maxBodyMib"

@@ -21,11 +21,11 @@ from ensemble_runtime.transforms.base import (
     TransformContext,
 )
 from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
-from ensemble_runtime.vision.image_files import Box, ImageFile, Size, open_image
+from ensemble_runtime.vision.image_files import Box, ImageFile, Size
+from ensemble_runtime.vision.image_formats import open_request_image
 from ensemble_runtime.vision.photo_geometry import Placement
 from ensemble_runtime.vision.photo_pixels import resize_and_crop
 
-_FORMATS = ("JPEG", "PNG")
 _EXAMPLE_QUALITY = 90
 _EXAMPLE_NOISE = 4
 """The standard deviation of the example's grain. Its JPEG then has about 2 bits per pixel, as photos do."""
@@ -56,7 +56,7 @@ class Photo(Transform[PhotoOptions]):
             part = self._fill_inputs(Image.fromarray(content), None, placements)
             return self._make_split(part, (width, height), placements, wanted)
         try:
-            with open_image(BytesIO(content.tobytes()), self._name, _FORMATS) as file:
+            with open_request_image(content.tobytes(), self._name) as file:
                 placements = self._place_inputs(file.size, wanted)
                 image, reduced_area = self._decode(file)
                 part = self._fill_inputs(image, reduced_area, placements)
