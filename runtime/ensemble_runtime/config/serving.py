@@ -104,7 +104,8 @@ class Serving(Schema):
         ge=1,
         le=1_048_576,
         description=(
-            "Maximum rows in the pipeline and in one request. Default: as many as fit in 256 MiB, from 64 to 8192."
+            "Maximum rows in the pipeline and in one request. Default: as many as fit in 256 MiB, from 64 to 8192, "
+            "or to 16384 for inputs with `columns`."
         ),
     )
     max_body_mib: int = Field(64, ge=1, le=16_384, description="Maximum request body size, also after decompression.")

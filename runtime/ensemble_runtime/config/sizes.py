@@ -27,6 +27,8 @@ DEFAULT_ARENA_BYTES = 256 * 2**20
 MAX_ARENA_BYTES = 768 * 2**20
 """The budget if rows are so large that `_MIN_QUEUE_ROWS` of them exceed the default."""
 _MIN_QUEUE_ROWS, _MAX_QUEUE_ROWS = 64, 8192
+MAX_TABLE_ROWS = 16_384
+"""Replaces `_MAX_QUEUE_ROWS` for a table, so that a request of 10,000 records fits beside small ones."""
 
 PREPROCESS_CACHE_BYTES = 128 * 2**20
 """Size of the cache of one shared preprocessing graph; see `members.preprocess_cache`."""
@@ -72,20 +74,29 @@ def tensor_bytes(config: RuntimeConfig) -> int:
 
 
 def queue_rows(config: RuntimeConfig) -> int:
-    """Return a gateway's queue capacity in rows: as configured, or what fits the default arena, up to 8192.
+    """Return a gateway's queue capacity in rows: as configured, or what fits the default arena, up to a cap.
 
     The minimum is 64 rows, or what fits `MAX_ARENA_BYTES` for very large rows such as segmentation masks.
     """
     if config.serving.queue_rows:
         return config.serving.queue_rows
     batches = _SHARD_BATCHES * max(cell.batch_size for cell in config.cells) if config.shard else 0
-    return max(batches, count_default_queue_rows(tensor_bytes(config)))
+    return max(batches, count_default_queue_rows(tensor_bytes(config), _get_row_cap(config.inputs)))
 
 
-def count_default_queue_rows(row_bytes: int) -> int:
+def is_table(inputs: Sequence[TensorSpec]) -> bool:
+    """Return whether clients can send these inputs as records."""
+    return any(spec.columns for spec in inputs)
+
+
+def _get_row_cap(inputs: Sequence[TensorSpec]) -> int:
+    return MAX_TABLE_ROWS if is_table(inputs) else _MAX_QUEUE_ROWS
+
+
+def count_default_queue_rows(row_bytes: int, max_rows: int = _MAX_QUEUE_ROWS) -> int:
     """Return the default of `serving.queueRows`, for rows of this many `tensor_bytes`."""
     min_rows = max(1, min(_MIN_QUEUE_ROWS, MAX_ARENA_BYTES // row_bytes))
-    return max(min_rows, min(_MAX_QUEUE_ROWS, DEFAULT_ARENA_BYTES // row_bytes))
+    return max(min_rows, min(max_rows, DEFAULT_ARENA_BYTES // row_bytes))
 
 
 def count_window_rows(batch_rows: int, max_rows: int) -> int:
@@ -105,7 +116,7 @@ def input_mirror_bytes(inputs: Sequence[TensorSpec]) -> int:
     It suffices for the default queue of one gateway. With a larger arena, each member uploads its own rows.
     """
     has_mirror = all(spec.fixed and not spec.text for spec in inputs)
-    return min(_MAX_QUEUE_ROWS * sum(map(row_stride, inputs)), DEFAULT_ARENA_BYTES) if has_mirror else 0
+    return min(_get_row_cap(inputs) * sum(map(row_stride, inputs)), DEFAULT_ARENA_BYTES) if has_mirror else 0
 
 
 def batches_in_flight(config: RuntimeConfig, cell: Cell) -> int:

@@ -28,6 +28,7 @@ from ensemble_runtime.dispatch.monitoring import (
     read_batches,
     required_members,
 )
+from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS, Overtaking
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     Health,
@@ -141,6 +142,7 @@ class Batcher:
         """Members of a fused group that are served from the queue of the group's leader."""
         self._fixed_inputs = all(spec.fixed for spec in config.inputs)
         self._all_outputs_fixed = all(spec.fixed for spec in config.outputs)
+        self._has_variable_shapes = not (self._fixed_inputs and self._all_outputs_fixed)
         self._requests = arena.requests.words()
         self._sums = bool(summed_groups(config) or shard_summed_members(config))
         """Whether fused groups or shards sum their members, so that per-member outputs exist only on request."""
@@ -150,6 +152,7 @@ class Batcher:
         self._pending: list[RowLease] = []
         self._priority: list[RowLease] = []
         self._subsets = SubsetRequests(arena)
+        self._overtaking = Overtaking()
         self._pipelines: dict[int, VersionedPipeline] = {}
         self.current = self.at(arena.versions.read().current)
         """The pipeline of the version that serves clients."""
@@ -253,11 +256,10 @@ class Batcher:
         requests.phase[slot] = OPEN
         requests.remaining[slot] = rows * combined
         requests.shadow_remaining[slot] = rows * len(lease.shadows)
-        if not self._fixed_inputs:
-            for i, shape in enumerate(lease.shapes):
-                self._arena.requests.input_shapes[slot, i, : len(shape)] = shape
-        if not self._all_outputs_fixed:
-            self._arena.requests.output_shapes[slot] = 0
+        if self._has_variable_shapes:
+            self._write_shapes(lease)
+        if rows >= LARGE_REQUEST_ROWS or self._overtaking.allowances:
+            options = self._overtaking.assign_priority(lease, options)
         if options.priority:
             requests.priority[slot] = options.priority
         self._set_deadlines(pipeline, slot, options, now)
@@ -280,6 +282,15 @@ class Batcher:
         """Return whether the output of every member of a request will be in the arena, for the agreement metrics."""
         has_all_members = options.only is None or bool(options.computed)
         return has_all_members and (self._all_local or options.individually)
+
+    def _write_shapes(self, lease: RowLease) -> None:
+        """Publish the shapes of a request's inputs, and clear those of the slot's previous outputs."""
+        requests = self._arena.requests
+        if not self._fixed_inputs:
+            for i, shape in enumerate(lease.shapes):
+                requests.input_shapes[lease.slot, i, : len(shape)] = shape
+        if not self._all_outputs_fixed:
+            requests.output_shapes[lease.slot] = 0
 
     def _needs_member_outputs(self, lease: RowLease, optional: int) -> bool:
         """Return whether per-member outputs are needed: the request is sampled, or a quorum may exclude a member.

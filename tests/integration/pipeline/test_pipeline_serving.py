@@ -281,6 +281,24 @@ def test_priority_requests_overtake_others(run: Callable[..., Any], simulated: C
     run(stall_larger_batches(simulated(["a"], [("s0", "a", 2)], serving=PATIENT)), "one_priority_request")
 
 
+async def small_behind_large(client: Any) -> None:
+    """The large request never finishes, so the small one gets a response only if it goes first."""
+
+    def count_queued_rows() -> int:
+        return client.batcher.health().queue_rows["a"]
+
+    with suspended(client.pid("a")):
+        client.submit(client.rows(2000))
+        await client.until(lambda: count_queued_rows() == 2000)
+        small = asyncio.create_task(client.ask_and_check(1))
+        await client.until(lambda: count_queued_rows() == 2001)
+    await small
+
+
+def test_small_request_overtakes_a_large_one(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+    run(stall_larger_batches(simulated(["a"], [("s0", "a", 2)], serving=PATIENT)), "small_behind_large")
+
+
 async def shared_device(client: Any) -> float:
     started = asyncio.get_running_loop().time()
     await client.ask_and_check(1)

@@ -389,6 +389,27 @@ def test_batched_transforms_run_once_for_all_waiting_requests(run: Any, simulate
     run(simulated(transforms=[declare("BatchedRamp", batched=True, parameters={"log": log})]), "serve_batches", log)
 
 
+async def serve_slices(client: Any, log: str) -> None:
+    stage = Stage(client)
+    items = [make_item(value) for value in range(2049)]
+    await asyncio.gather(stage.check(*items, sign=-1), stage.check(make_item(7), sign=-1))
+    batch_sizes = await asyncio.to_thread(Path(log).read_text)
+    assert batch_sizes.split() == ["1025", "1024", "1"]  # the small request joins the first slice
+
+    for bad_item in (1500, 2048):
+        rejected = make_item(0, action=Action.REJECT)
+        outcome, _ = await stage.request(*items[:bad_item], rejected, *items[bad_item + 1 :])
+        assert (outcome.verdict, outcome.item) == (Verdict.BAD_ITEM, bad_item)
+    await stage.settle()
+
+
+def test_large_table_passes_a_batched_transform_in_slices(run: Any, simulated: Any, tmp_path: Path) -> None:
+    log = str(tmp_path / "batches")
+    table = [ITEM[0] | {"columns": ["a", "b", "c", "d"]}]
+    transform = declare("BatchedRamp", batched=True, inputs=table, parameters={"log": log})
+    run(simulated(transforms=[transform]), "serve_slices", log)
+
+
 async def transfer_files(client: Any) -> None:
     stage = Stage(client)
     pipeline = stage.pipeline

@@ -1863,7 +1863,7 @@ spec:
                     type: integer
                   queueRows:
                     description: 'Maximum rows in the pipeline and in one request. Default: as many as fit in 256 MiB, from
-                      64 to 8192.'
+                      64 to 8192, or to 16384 for inputs with `columns`.'
                     maximum: 1048576
                     minimum: 1
                     type: integer

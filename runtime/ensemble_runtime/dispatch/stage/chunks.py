@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ensemble_runtime.config.fusion import expand_fused_groups
+from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import TaskResult
 from ensemble_runtime.dispatch.stage.tasks import Chunk
-from ensemble_runtime.dispatch.stage.window import OVERTAKING_PRIORITY
 from ensemble_runtime.shm.transform_channel import Merge
 from ensemble_runtime.transforms.base import Array
 
@@ -82,4 +82,5 @@ def record_unknown_categories(chunk: Chunk, *, is_batched: bool) -> None:
     for member, columns in chunk.lease.read_unknown_categories(is_counted=True).items():
         recorded = task.job.lease.unknown_categories.setdefault(member, {})
         for column, rows in columns.items():
-            recorded.setdefault(column, []).extend(rows if is_batched else [task.first_item])
+            items = [task.first_item + row for row in rows] if is_batched else [task.first_item]
+            recorded.setdefault(column, []).extend(items)

@@ -48,9 +48,18 @@ class ItemLease:
     """The counterpart of `port.Lease` for a request of items. Indices refer to the request signature."""
 
     def __init__(
-        self, signature: ItemSignature, items: int, shapes: InputShapes, sizes: Sequence[int], *, is_batched: bool
+        self,
+        signature: ItemSignature,
+        items: int,
+        shapes: InputShapes,
+        sizes: Sequence[int],
+        *,
+        is_batched: bool,
+        task_items: int,
     ) -> None:
         """`sizes` is the result of `measure_inputs`."""
+        self.task_items = task_items
+        """The most items in one task. It is 1 unless the transforms are batched."""
         self.rows = items
         """The number of items."""
         self.shapes = shapes
@@ -72,7 +81,7 @@ class ItemLease:
         return self._inputs[index].data
 
     def list_task_inputs(self) -> list[Tensors]:
-        """Return views of the inputs: for each item, or once with a batch axis if the transforms are batched."""
+        """Return views of the inputs: for each item, or with a batch axis for each slice of `task_items`."""
         tensors = {}
         files = {}
         for spec, shape, data in zip(self._signature.inputs, self.shapes, self._inputs, strict=True):
@@ -80,21 +89,23 @@ class ItemLease:
                 files[spec.name] = list(_split_files(data))
             else:
                 tensors[spec.name] = data.view(spec.numpy).reshape(self.rows, *shape)
-        if self._is_batched:
+        if self._is_batched and self.rows <= self.task_items:
             return [tensors]
+        if self._is_batched:
+            return [_slice_rows(tensors, first, self.task_items) for first in range(0, self.rows, self.task_items)]
         return [take_row(tensors, item) | {name: files[name][item] for name in files} for item in range(self.rows)]
 
     def output(self, index: int) -> Sequence[Array] | Array:
         """Return an output of each item. They are stacked if the transforms are batched, and a file is uint8."""
         name = self._signature.outputs[index].name
         values = [result.outputs[name] for result in self._list_results()]
-        return values[0] if self._is_batched else values
+        return _join_slices(values) if self._is_batched else values
 
     def member_output(self, member: str, index: int) -> Sequence[Array] | Array:
         """Like `output`, for one member. The transforms must keep the outputs."""
         name = self._signature.outputs[index].name
         values = [result.member_outputs[member][name] for result in self._list_results()]
-        return values[0] if self._is_batched else values
+        return _join_slices(values) if self._is_batched else values
 
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
         """See `port.Lease.disagreement`. The transforms must keep the outputs."""
@@ -110,6 +121,14 @@ class ItemLease:
 
     def _list_results(self) -> list[TaskResult]:
         return [self.results[item] for item in sorted(self.results)]
+
+
+def _slice_rows(tensors: Tensors, first: int, count: int) -> Tensors:
+    return {name: values[first : first + count] for name, values in tensors.items()}
+
+
+def _join_slices(slices: Sequence[Array]) -> Array:
+    return slices[0] if len(slices) == 1 else np.concatenate(slices)
 
 
 def _split_files(data: Array) -> Iterator[Array]:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched
 from ensemble_runtime.dispatch.port import (
     Health,
@@ -47,6 +48,12 @@ class TransformStage:
         self._gateway = gateway
         self._published_requests[gateway] = 0
         self.scheduler = StageScheduler(arena, link, loop, self.max_items, self._budget)
+        self._task_items = self.max_items if self._is_batched else 1
+        # The results of slices can be joined only if they have one shape.
+        has_fixed_outputs = all(spec.fixed for spec in self.signature.outputs)
+        if self._is_batched and is_table(self.signature.inputs) and has_fixed_outputs:
+            self._task_items = self.scheduler.slice_rows
+            self.max_items = config.serving.queue_rows or MAX_TABLE_ROWS  # the arena holds only a slice
 
     def wrap(self, rows: Pipeline[Any]) -> ItemPipeline:
         """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
@@ -77,7 +84,9 @@ class TransformStage:
             raise OverloadedError(f"{self.in_flight} requests are in the pipeline; try again later", _RETRY_AFTER)
         if size > _SMALL_REQUEST_BYTES and self._held_bytes + size > self._budget:
             raise OverloadedError(f"items of {self._held_bytes >> 20} MiB are waiting; try again later", _RETRY_AFTER)
-        lease = ItemLease(self.signature, items, shapes, sizes, is_batched=self._is_batched)
+        lease = ItemLease(
+            self.signature, items, shapes, sizes, is_batched=self._is_batched, task_items=self._task_items
+        )
         self._count(1, size)
         return lease
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from ensemble_runtime.config.transforms.spec import collects_requests, get_memory_budget, is_batched, keeps_outputs
+from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
 from ensemble_runtime.dispatch.stage.chunks import (
@@ -79,6 +80,8 @@ class StageScheduler:
         self._is_batched = is_batched(config.transforms or ())
         self._keeps_outputs = keeps_outputs(config)
         self._window = RowWindow(config, max_rows)
+        self.slice_rows = min(max(LARGE_REQUEST_ROWS, self._window.chunk_rows), max_rows)
+        """The rows of a table that are in a batched transform or in the members at a time."""
         self._max_offer_rows = max_rows if self._is_batched else self._window.chunk_rows
         self._queue = TaskQueue(is_batched=self._is_batched)
         budget_bytes = get_memory_budget(config.transforms or ())
@@ -109,13 +112,14 @@ class StageScheduler:
     ) -> None:
         """Queue the items of a filled lease; see `Job` for the arguments."""
         job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
-        for item, inputs in enumerate(lease.list_task_inputs()):
-            job.tasks.append(Task(next(self._numbers), job, item, inputs))
+        for index, inputs in enumerate(lease.list_task_inputs()):
+            job.tasks.append(Task(next(self._numbers), job, index * lease.task_items, inputs))
         timeout = options.timeout or pipeline.config.serving.timeout_ms / 1000
         job.timer = self._loop.call_later(max(0.0, timeout - options.age), self._expire, job)
         self.jobs[lease] = job
         if self._admission is None:
-            job.unstarted.extend(job.tasks)
+            # Slices run one after the other, so that other requests get their turn between them.
+            job.unstarted.extend(job.tasks[:1] if self._is_batched else job.tasks)
             self._queue.add(job)
         else:
             self._admission.add_tasks(job.tasks)
@@ -181,10 +185,19 @@ class StageScheduler:
             self._end_job(job, Outcome(Verdict.ITEM_TOO_LARGE, {}, message=message))
         elif len(job.lease.results) == len(job.tasks):
             self._end_job(job, job.outcome)
+        elif self._is_batched:
+            job.unstarted.append(job.tasks[len(job.lease.results)])
+            self._queue.add(job)
 
     def _fail_task(self, task: Task, verdict: Verdict, message: str, item: int | None = None) -> None:
-        has_one_item = not self._is_batched or task.job.lease.rows == 1
-        self._end_job(task.job, Outcome(verdict, {}, message=message, item=task.first_item if has_one_item else item))
+        """`item` is an index within the task."""
+        lease = task.job.lease
+        has_one_item = min(lease.task_items, lease.rows - task.first_item) == 1
+        if has_one_item:
+            item = task.first_item
+        elif item is not None:
+            item += task.first_item
+        self._end_job(task.job, Outcome(verdict, {}, message=message, item=item))
 
     def _abandon_task(self, task: Task) -> None:
         task.state = TaskState.ENDED

@@ -72,7 +72,7 @@ class TaskState(Enum):
 
 @dataclass(slots=True, eq=False)
 class Task:
-    """One item, or all items of a request if the transforms are batched."""
+    """One item, or all items of a request if the transforms are batched, or a slice of a large table."""
 
     number: int
     job: Job

@@ -13,9 +13,6 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import count_window_rows
 from ensemble_runtime.dispatch.stage.tasks import BULK_ROWS, Chunk, Task
 
-OVERTAKING_PRIORITY = 2**31 - 1
-"""The lowest priority, which still goes before rows without one."""
-
 _CHUNKS_PER_WINDOW = 4
 _MAX_CHUNK_BYTES = 2**24
 """A worker holds one chunk for each item in its own memory."""
