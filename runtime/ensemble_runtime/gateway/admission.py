@@ -74,6 +74,8 @@ class _QueueEntry:
     deadline_ns: int = field(compare=False)
     request: QueuedRequest = field(compare=False)
     allocate: Callable[[], Any] = field(compare=False)
+    rows: int = field(compare=False)
+    harmless_rows: int = field(compare=False)
     passed: int = field(default=0, compare=False)
 
 
@@ -81,7 +83,7 @@ class AdmissionQueue:
     """Admits requests by priority, then by arrival.
 
     A request that fits may overtake one that does not, but only a limited number of times, so that small requests
-    cannot starve a large one.
+    cannot starve a large one. Requests that are too small to do that are not counted.
     """
 
     def __init__(self) -> None:
@@ -91,7 +93,15 @@ class AdmissionQueue:
         self._admitting = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def enqueue(self, request: QueuedRequest, priority: int, deadline_ns: int, allocate: Callable[[], Any]) -> None:
+    def enqueue(
+        self,
+        request: QueuedRequest,
+        priority: int,
+        deadline_ns: int,
+        allocate: Callable[[], Any],
+        rows: int = 1,
+        harmless_rows: int = 0,
+    ) -> None:
         """Add a request.
 
         Args:
@@ -99,9 +109,12 @@ class AdmissionQueue:
             priority: The protocol's priority: 1 before 2, and the default 0 last.
             deadline_ns: When to reject the request, on the `perf_counter_ns` clock.
             allocate: Allocates the capacity, or returns None if there is none.
+            rows: The size of the request.
+            harmless_rows: Requests up to this size may overtake it any number of times.
         """
         self._sequence += 1
-        insort(self.entries, _QueueEntry(priority or float("inf"), self._sequence, deadline_ns, request, allocate))
+        rank = priority or float("inf")
+        insort(self.entries, _QueueEntry(rank, self._sequence, deadline_ns, request, allocate, rows, harmless_rows))
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
 
@@ -124,7 +137,7 @@ class AdmissionQueue:
                 self.entries.remove(entry)
                 if grant is not None:
                     for other in passed:
-                        other.passed += 1
+                        other.passed += int(entry.rows > other.harmless_rows)
                     entry.request.admit(grant)
                 return True
             if entry.passed >= _MAX_OVERTAKES or len(passed) >= _MAX_OVERTAKES:

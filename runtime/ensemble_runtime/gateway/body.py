@@ -14,7 +14,7 @@ from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES, BufferedRequest, LargeBodyBuffer, view_body
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.images import find_image_layout, is_image
-from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
+from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, MAX_METADATA_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.packing import write_packed
 from ensemble_runtime.gateway.protocol.parser import InferRequest, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
@@ -234,6 +234,11 @@ class BodyBuffer:
     def is_large(self) -> bool:
         """Return whether parsing the body would block the event loop."""
         return len(self._data) > INLINE_BYTES
+
+    def has_bulk_json(self) -> bool:
+        """Return whether parsing may create so many objects that requests must take turns."""
+        json_bytes = len(self._data) if self._json_bytes is None else self._json_bytes
+        return json_bytes > MAX_METADATA_BYTES
 
     def parse(self) -> tuple[InferRequest, memoryview]:
         """Return the request and the bytes of its binary tensors. This has no side effects, so a thread may run it.

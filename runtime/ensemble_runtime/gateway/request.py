@@ -329,7 +329,11 @@ class InferenceCall:
             self._accept_parsed(*buffer.parse())
             return
         self._phase = Phase.PARSING
-        executor = self._service.file_executor if has_image else None
+        executor = None
+        if has_image:
+            executor = self._service.file_executor
+        elif buffer.has_bulk_json():
+            executor = self._service.bulk_json_executor
         parsing = asyncio.get_running_loop().run_in_executor(executor, buffer.parse)
         parsing.add_done_callback(self._on_parsed)
 
@@ -368,7 +372,9 @@ class InferenceCall:
         else:
             self._reader.held = tensors  # the buffer outlives the wait, so it needs no copy
         deadline_ns = self._get_deadline_ns(min(service.receive_seconds, request.options.timeout or math.inf))
-        service.queue.enqueue(self, request.options.priority, deadline_ns, partial(self._try_lease_queued, request))
+        allocate = partial(self._try_lease_queued, request)
+        harmless_rows = service.count_harmless_rows(request)
+        service.queue.enqueue(self, request.options.priority, deadline_ns, allocate, request.rows, harmless_rows)
         service.queue.admit()
 
     def _try_lease_queued(self, request: InferRequest) -> Lease | RequestError | None:

@@ -70,6 +70,8 @@ class InferenceService:
         """Whether even binary inputs need the checks of `StagedInputs`."""
         self.value_check = ValueCheck(config.inputs if config.shard is None else ())  # a shard's head has checked
         self.file_executor = ThreadPoolExecutor(_FILE_THREADS, "decode")
+        self.bulk_json_executor = ThreadPoolExecutor(1, "json")
+        """Parsed records need several times the memory of their JSON. More threads would only compete for the GIL."""
         self.authorization: bytes | None = None
         """On a shard, the Authorization value that its head must send. Otherwise None."""
         keys = config.serving.api_keys
@@ -150,6 +152,11 @@ class InferenceService:
             return None
         except RequestTooLargeError as error:
             raise bad_request(str(error)) from None
+
+    def count_harmless_rows(self, request: InferRequest) -> int:
+        """Return the size of the requests that cannot keep a queued one from fitting, even if they fill every slot."""
+        spare_rows = self.pipeline.max_rows - request.rows
+        return min(request.rows, spare_rows) // self.config.serving.queue_requests
 
     def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
         """Return the writer of the inputs that cannot stream into their lease."""

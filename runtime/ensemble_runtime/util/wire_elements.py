@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from io import BytesIO
 from itertools import islice
 from typing import Any, Protocol
 
@@ -81,7 +82,11 @@ def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[byt
 
 def encode_texts(texts: Iterable[bytes]) -> bytes:
     """Encode texts as a binary BYTES tensor."""
-    return b"".join(part for text in texts for part in (LENGTH_PREFIX.pack(len(text)), text))
+    tensor = BytesIO()  # one `join` of a large table's texts would hold the GIL for tens of milliseconds
+    for text in texts:
+        tensor.write(LENGTH_PREFIX.pack(len(text)))
+        tensor.write(text)
+    return tensor.getvalue()
 
 
 def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:

@@ -83,3 +83,17 @@ def test_small_requests_do_not_starve_a_large_one(sizes: list[int], seed: int) -
 
     run_on_loop(scenario)
     assert admitted.index("large") <= 40
+
+
+def test_harmless_requests_overtake_without_limit() -> None:
+    admitted: list[str] = []
+
+    def scenario() -> None:
+        queue = AdmissionQueue()
+        queue.enqueue(Request("table", admitted), 0, LATE, lambda: None, rows=10_000, harmless_rows=6)
+        for rows in [6] * 100 + [7] * 100:
+            queue.enqueue(Request(str(rows), admitted), 0, LATE, lambda: True, rows=rows)
+            queue.admit()
+
+    run_on_loop(scenario)
+    assert admitted == ["6"] * 100 + ["7"] * 32

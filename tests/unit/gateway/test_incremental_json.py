@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.errors import RequestError
-from ensemble_runtime.gateway.protocol import json_tensors
+from ensemble_runtime.gateway.protocol import json_pieces, json_tensors
 from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor
 from ensemble_runtime.gateway.protocol.parser import read_json
 
@@ -142,3 +143,65 @@ def test_invalid_large_json_is_not_parsed_twice(parsed_sizes: list[int]) -> None
     with pytest.raises(RequestError, match="not valid JSON"):
         read_json(text)
     assert 0 < sum(parsed_sizes) < json_tensors.CHUNK_BYTES
+
+
+TEXT_PARTS = ['"', "\\", ",", "[", "]", "{", "}", ":", " ", "é", "a", '": [', '"data": [1]']
+
+
+def draw_value(random: Random, depth: int = 0) -> Any:
+    """Return a value whose strings are full of JSON's own punctuation."""
+    kind = random.randrange(5 if depth < 2 else 3)
+    if kind == 0:
+        return random.choice([None, True, 1.5, -7])
+    if kind <= 2:
+        return "".join(random.choices(TEXT_PARTS, k=random.randrange(4)))
+    values = [draw_value(random, depth + 1) for _ in range(random.randrange(3))]
+    return values if kind == 3 else {random.choice(TEXT_PARTS): value for value in values}
+
+
+def draw_large_document(random: Random) -> bytes:
+    """Return JSON with more than 400 bytes in the arrays of strings and records, and less outside."""
+    elements = ["x" * 300, "y" * 300, *(draw_value(random) for _ in range(12))]
+    random.shuffle(elements)
+    document = {"id": draw_value(random, 2), random.choice(["instances", "âge"]): elements, "z": [[1], [2]]}
+    return json.dumps(document, ensure_ascii=random.random() < 0.5, indent=random.choice([None, 0])).encode()
+
+
+def test_arrays_parsed_in_pieces_match_normal_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_tensors, "MAX_METADATA_BYTES", 500)
+    for seed in range(150):
+        monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 1 + seed % 50)
+        text = draw_large_document(Random(seed))
+        assert resolve(json_tensors.load_json(text, None)) == orjson.loads(text), seed
+
+
+@pytest.mark.parametrize(
+    "ending", [b'"a",]', b'"a",,"b"]', b'"a" "b"]', b'"a"}', b'"a"', b'"a]', b'["a"}]', b'"\xff"]']
+)
+def test_invalid_piece_is_rejected_wherever_it_is_cut(ending: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_tensors, "MAX_METADATA_BYTES", 100)
+    for chunk_bytes in range(1, 30):
+        monkeypatch.setattr(json_tensors, "CHUNK_BYTES", chunk_bytes)
+        with pytest.raises(RequestError, match="not valid JSON"):
+            read_json(b'{"data": [' + b'"abcdef",' * 15 + ending + b"}")
+
+
+def test_large_records_are_never_parsed_at_once(parsed_sizes: list[int]) -> None:
+    records = [{"city": f"city {row}", "age": row, "income": None} for row in range(30_000)]
+    text = json.dumps({"instances": records}).encode().replace(b"null", b"NaN", 1)
+    assert len(text) > json_tensors.MAX_METADATA_BYTES
+    parsed = json_tensors.load_json(text, None)["instances"]
+    assert np.isnan(parsed[0]["income"])
+    assert parsed[1:] == records[1:]
+    assert max(parsed_sizes) <= json_tensors.CHUNK_BYTES + 2
+
+
+@pytest.mark.parametrize(
+    ("element", "count", "limit"),
+    [(b'"%b"' % (b"x" * 1000), 34_000, "32 MiB"), (b'{"a":[[[[]]]]}', 200_000, str(json_pieces.MAX_SPLIT_VALUES))],
+    ids=["bytes", "values"],
+)
+def test_limits_are_checked_before_parsing(element: bytes, count: int, limit: str, parsed_sizes: list[int]) -> None:
+    with pytest.raises(RequestError, match=limit):
+        read_json(b'{"data": [%b]}' % b",".join([element] * count))
+    assert not parsed_sizes

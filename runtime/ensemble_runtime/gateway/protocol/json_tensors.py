@@ -2,7 +2,8 @@
 
 In large JSON, the text of each `data` array is extracted and the small remainder is parsed normally. Once the element
 count and datatype are known, the arrays are converted in chunks. No step holds the GIL for more than a millisecond or
-two, and invalid data is rejected at the first chunk that reveals it.
+two, and invalid data is rejected at the first chunk that reveals it. If the remainder is large too, its arrays of
+records and strings are parsed in pieces; see `json_pieces`.
 
 JSON has no NaN, so null stands for a missing value and becomes NaN in float tensors.
 """
@@ -24,6 +25,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.gateway.protocol.json_pieces import ArraySplitter, Piece
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 CHUNK_BYTES = 65_536
@@ -34,14 +36,14 @@ _OVERLAP_BYTES = 256
 """Search windows overlap, because a key and the whitespace before its colon may span two chunks."""
 _MAX_DEPTH = 32
 MAX_METADATA_BYTES = 1 << 20
-"""The limit on a request's JSON, excluding its numeric arrays."""
+"""The most JSON that is parsed at once: one record or string, or all of a request but its arrays of values."""
 MAX_ARRAYS = 1000
 """The default limit on the numeric arrays of a large document, which is more than any model has inputs."""
 
 _DATA_KEY = re.compile(rb'"data"\s*:\s*(?=\[)')
 """In valid JSON this only matches a key, since quotes inside a string are escaped."""
-_ANY_KEY = re.compile(rb'"\w[^"\\]{0,127}"\s*:\s*(?=\[)')
-"""Matches any key of an array. In valid JSON, a closing quote is never followed by a word character."""
+_ANY_KEY = re.compile(rb'"(?<![\s\\,:\[{]")\s*:\s*(?=\[)')
+"""Matches the end of any key of an array. The character before an opening or an escaped quote rules those out."""
 _NON_NUMERIC = re.compile(rb'["{}]')
 """Characters that cannot occur in a numeric array."""
 _PLACEHOLDER = f"numbers {token_hex(16)} "
@@ -50,6 +52,10 @@ _TRAILING_BYTES = b" \t\r\n,"
 _BRACKETS_TO_SPACES = bytes.maketrans(b"[]", b"  ")
 _BRACKET_RUN = re.compile(rb"[\[\]]+")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b"[],"))
+
+
+class _RemainderTooLargeError(ValueError):
+    """The JSON outside the extracted arrays exceeds `MAX_METADATA_BYTES`."""
 
 
 class DeferredArray:
@@ -171,12 +177,37 @@ def load_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_
 
     Raises:
         orjson.JSONDecodeError: The JSON is invalid.
-        ValueError: The JSON exceeds `MAX_METADATA_BYTES` or `max_arrays`.
+        ValueError: The JSON exceeds a limit, or one of its pieces is invalid.
     """
     if len(raw) <= CHUNK_BYTES or (len(raw) <= MAX_METADATA_BYTES and _has_only_objects(bytes(raw))):
         return _loads(raw)
-    parts, arrays = _extract_arrays(memoryview(raw), max_arrays)
-    return _restore_arrays(_loads(b"".join(parts)), arrays) if arrays else _loads(raw)
+    view = memoryview(raw)
+    try:
+        # Splitting is the second choice, because the numeric arrays within a record are then not deferred.
+        parts, arrays = _extract_arrays(view, max_arrays, None)
+    except _RemainderTooLargeError:
+        parts, arrays = _extract_arrays(view, max_arrays, ArraySplitter(view, CHUNK_BYTES, MAX_METADATA_BYTES))
+    if not arrays:
+        return _loads(raw)
+    document = _loads(b"".join(parts))
+    values = [array if isinstance(array, DeferredArray) else _load_pieces(view, array) for array in arrays]
+    return _restore_arrays(document, values)
+
+
+def _load_pieces(view: memoryview, pieces: list[Piece]) -> list[Any]:
+    """Parse an array. Other threads can run between its pieces."""
+    elements: list[Any] = []
+    for piece in pieces:
+        closing = view[piece.end : piece.end + 1] if piece.is_last else b"]"
+        try:
+            parsed = _loads(b"[%b%b" % (view[piece.start : piece.end], closing))
+        except orjson.JSONDecodeError as error:
+            position = piece.start - 1 + len(error.doc[: error.pos].encode())
+            raise ValueError(f"not valid JSON after byte {position}: {error.msg}") from None
+        if not parsed and len(pieces) > 1:
+            raise ValueError(f"not valid JSON after byte {piece.start}: an array lacks an element")
+        elements += parsed
+    return elements
 
 
 def _has_only_objects(text: bytes) -> bool:
@@ -199,16 +230,21 @@ def _loads(text: bytes | bytearray | memoryview) -> Any:
         raise
 
 
-def _extract_arrays(view: memoryview, max_arrays: int | None) -> tuple[list[bytes | memoryview], list[DeferredArray]]:
-    """Return the parts of the JSON with placeholders for its numeric arrays, and those arrays."""
+def _extract_arrays(
+    view: memoryview, max_arrays: int | None, splitter: ArraySplitter | None
+) -> tuple[list[bytes | memoryview], list[DeferredArray | list[Piece]]]:
+    """Return the parts of the JSON with placeholders for its arrays, and those arrays.
+
+    Without a `splitter`, only numeric arrays are extracted.
+    """
     parts: list[bytes | memoryview] = []
-    arrays: list[DeferredArray] = []
+    arrays: list[DeferredArray | list[Piece]] = []
     kept = at = metadata_bytes = 0
     while True:
         if metadata_bytes + min(at, len(view)) - kept > MAX_METADATA_BYTES:
-            raise ValueError(
-                f"expected at most {MAX_METADATA_BYTES} bytes of JSON outside numeric arrays; send long texts as "
-                "binary tensors, or send several requests"
+            raise _RemainderTooLargeError(
+                f"expected at most {MAX_METADATA_BYTES} bytes of JSON outside numeric arrays and arrays of records or "
+                "strings; send long texts as binary tensors, or send several requests"
             )
         if max_arrays is not None and len(arrays) > max_arrays:
             raise ValueError(f"expected at most {max_arrays} inputs")
@@ -220,12 +256,18 @@ def _extract_arrays(view: memoryview, max_arrays: int | None) -> tuple[list[byte
             continue
         begin = found.end()
         end = _find_array_end(view, begin)
-        at = max(begin, end)
         if end > begin:
-            parts += [view[kept:begin], orjson.dumps(f"{_PLACEHOLDER}{len(arrays)}")]
-            metadata_bytes += len(parts[-2]) + len(parts[-1])
             arrays.append(DeferredArray(view[begin:end]))
-            kept = end
+        elif splitter is not None:
+            pieces = splitter.split_array(begin)
+            arrays.append(pieces)
+            end = pieces[-1].end + 1
+        else:
+            at = begin
+            continue
+        parts += [view[kept:begin], orjson.dumps(f"{_PLACEHOLDER}{len(arrays) - 1}")]
+        metadata_bytes += len(parts[-2]) + len(parts[-1])
+        kept = at = end
 
 
 def _find_array_end(view: memoryview, begin: int) -> int:
@@ -241,7 +283,7 @@ def _find_array_end(view: memoryview, begin: int) -> int:
     return end if whole else begin
 
 
-def _restore_arrays(document: Any, arrays: list[DeferredArray]) -> Any:
+def _restore_arrays(document: Any, arrays: list[DeferredArray | list[Any]]) -> Any:
     """Replace the placeholders with their arrays. Iterative, because JSON may be deeply nested."""
     stack = [document]
     while stack:

@@ -246,7 +246,9 @@ class RequestParser:
             RequestError: 400 with the field, the expected value and the remedy.
         """
         document = _require_object(read_json(raw, None), "the request")
-        decoded = None if "inputs" in document else self.decoder.decode_records(document.get("instances"))
+        # `decode_records` would hold the GIL while it collects the keys of a large request.
+        needs_fields = "inputs" in document or len(raw) > MAX_METADATA_BYTES
+        decoded = None if needs_fields else self.decoder.decode_records(document.get("instances"))
         if decoded is None:
             request = self._map_fields(v1.read_fields(document, self._specs, self._max_rows))
         else:
@@ -255,7 +257,7 @@ class RequestParser:
         return self._complete_v1(request, document.get("parameters"), key)
 
     def parse_image(self, body: memoryview, query: Mapping[str, str], *, is_v1: bool = False) -> InferRequest:
-        """Build the request for a JPEG or PNG body, whose parameters are in the URL's query. Call this in a thread.
+        """Build the request for an image body, whose parameters are in the URL's query. Call this in a thread.
 
         Raises:
             RequestError: 413 if the image has too many pixels, and 400 for any other problem.

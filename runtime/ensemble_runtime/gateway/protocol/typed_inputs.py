@@ -26,7 +26,7 @@ _ZERO_AND_ONE = frozenset((0, 1))
 
 
 def convert_values(spec: TensorSpec, values: Array, start: int = 0) -> Array:
-    """Convert a client's values to the elements of a typed input.
+    """Convert a client's values to the elements of a typed input. Texts become `bytes` objects, without padding.
 
     Args:
         spec: The input.
@@ -37,7 +37,7 @@ def convert_values(spec: TensorSpec, values: Array, start: int = 0) -> Array:
         RequestError: 400 with the row and the column of a value that does not fit its type.
     """
     count = len(spec.column_types or ())
-    converted = np.empty(values.shape, spec.numpy)
+    converted = np.empty(values.shape, object if spec.text else spec.numpy)
     for offset in range(min(count, values.shape[1])):
         converted[:, offset::count] = _convert_column(spec, (start + offset) % count, values[:, offset::count])
     return round_to_bf16(converted) if spec.datatype == "BF16" else converted
@@ -46,7 +46,7 @@ def convert_values(spec: TensorSpec, values: Array, start: int = 0) -> Array:
 def to_wire_format(elements: Array) -> Array:
     """Return the result of `convert_values` as `decode_tensor` would: flat, and texts with their length prefixes."""
     flat = elements.ravel()
-    return np.frombuffer(encode_texts(flat.tolist()), np.uint8) if flat.dtype.kind == "S" else flat
+    return np.frombuffer(encode_texts(flat.tolist()), np.uint8) if flat.dtype.kind == "O" else flat
 
 
 def _convert_column(spec: TensorSpec, column: int, values: Array) -> Array:
@@ -59,7 +59,7 @@ def _convert_column(spec: TensorSpec, column: int, values: Array) -> Array:
         raise bad_request(f"inputs: {error.message.removeprefix('data: ')}") from None
     if not spec.text:
         return converted
-    return np.array([text.encode() for text in converted.ravel().tolist()], spec.numpy).reshape(values.shape)
+    return np.array([text.encode() for text in converted.ravel().tolist()], object).reshape(values.shape)
 
 
 def _find_columns(spec: TensorSpec, *types: ColumnType) -> list[int]:

@@ -25,6 +25,8 @@ BASE64_KEY = "b64"
 """The key of an object that stands for binary data."""
 MAX_INLINE_OBJECTS = 512
 """Serializing this many rows of a response one at a time takes about a millisecond."""
+_MAX_KEYS = 1 << 17
+"""The limit on the distinct keys of a request's instances. Each one costs as much memory as many values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,8 @@ def _transpose_instances(instances: list[Any], max_rows: int) -> dict[str, Field
             raise bad_request(f"instances[{row}]: expected an object, like the first instance")
         for name, value in instance.items():
             columns.setdefault(name, []).append(value)
+        if len(columns) > _MAX_KEYS:
+            raise bad_request(f"instances: got more than {_MAX_KEYS} distinct keys, expected the same ones in each row")
     fields = {}
     for name, values in columns.items():
         problem = None
