@@ -9,7 +9,9 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ProcessPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing import get_context
+from pathlib import Path
 from statistics import median
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
@@ -32,6 +34,9 @@ TARGET = 50.0
 """The longest acceptable latency of a small request, in milliseconds."""
 WARM = 1.0
 TEXTS = 64
+RECORDS = 10_000
+NUMBER_COLUMNS = [f"amount_{index}" for index in range(20)]
+CATEGORY_COLUMNS = [f"category_{index}" for index in range(20)]
 
 
 @dataclass(frozen=True)
@@ -49,12 +54,16 @@ Kinds: TypeAlias = tuple[Target, Mapping[str, LargeRequest | None]]
 def waits(effort: Effort) -> Report:
     """Measure the maximum latency of a one-row request during each kind of large request."""
     table = []
-    for inputs, outputs, kinds in (
-        (_tensor("x", "FP32", [PIXELS]), _tensor("y", "FP32", [CLASSES]), _large_inputs),
-        (_tensor("x", "FP32", [1]), _tensor("y", "FP32", [PIXELS]), _large_outputs),
-        (_tensor("x", "BYTES", [TEXTS]) | {"maxBytes": 64}, _tensor("y", "FP32", [CLASSES]), _large_texts),
-    ):
-        config = _config(free_port(), inputs, outputs)
+    scores = _tensor("y", "FP32", [CLASSES])
+    cases: list[tuple[dict[str, Any], dict[str, Any], Callable[[str, str, int], Kinds]]] = [
+        ({"inputs": [_tensor("x", "FP32", [PIXELS])]}, scores, _large_inputs),
+        ({"inputs": [_tensor("x", "FP32", [1])]}, _tensor("y", "FP32", [PIXELS]), _large_outputs),
+        ({"inputs": [_tensor("x", "BYTES", [TEXTS]) | {"maxBytes": 64}]}, scores, _large_texts),
+        ({"inputs": _declare_table()}, scores, partial(_large_tables, "")),
+        (_declare_transformed_table(), scores, partial(_large_tables, ", with a transform")),
+    ]
+    for fields, outputs, kinds in cases:
+        config = _config(free_port(), fields, outputs)
         rows = min(MOST_ROWS, queue_rows(config))
         with runtime(config) as (base, _), ProcessPoolExecutor(2, get_context("spawn")) as pool:
             small, long = kinds(base, f"127.0.0.1:{config.serving.grpc_port}", rows)
@@ -62,7 +71,7 @@ def waits(effort: Effort) -> Report:
     return Report(
         "A member that takes no time, so that only the gateway counts. One client asks for one "
         f"row at a time for {effort.rounds * effort.seconds:g} s, while another sends long requests of {MOST_ROWS:,} "
-        "rows, one after the other; both on the same cores.",
+        f"rows or {RECORDS:,} records of 40 columns, one after the other; both on the same cores.",
         ["long requests", "MiB", "of them", "median of the others, ms", "longest, ms"],
         table,
     )
@@ -85,13 +94,13 @@ def _tensor(name: str, datatype: str, shape: list[int]) -> dict[str, Any]:
     return {"name": name, "datatype": datatype, "shape": shape}
 
 
-def _config(grpc_port: int, inputs: dict[str, Any], outputs: dict[str, Any]) -> RuntimeConfig:
+def _config(grpc_port: int, fields: dict[str, Any], outputs: dict[str, Any]) -> RuntimeConfig:
     device = {"name": "quick", "kind": "Simulated", "type": "quick", "memoryBytes": 1, "seconds": {"quick": {"1": 0}}}
     return RuntimeConfig.model_validate(
         {
             "name": "tiny",
             "members": [{"name": "quick", "model": {"uri": "file:///none.onnx", "format": "ONNX"}}],
-            "inputs": [inputs],
+            **fields,
             "outputs": [outputs],
             "devices": [device],
             "cells": [{"device": "quick", "member": "quick", "batchSize": 512}],
@@ -135,6 +144,53 @@ def _large_texts(base: str, grpc: str, rows: int) -> Kinds:
         return Target(url, {"Inference-Header-Content-Length": str(len(head))}, head + body)
 
     return binary(1), {f"{TEXTS} texts a row": LargeRequest(binary(rows))}
+
+
+def _declare_table() -> list[dict[str, Any]]:
+    """Return the inputs that `init` writes for a table of numbers and categories."""
+    numbers = {"columns": NUMBER_COLUMNS, "columnTypes": ["Float"] * len(NUMBER_COLUMNS)}
+    categories = {"columns": CATEGORY_COLUMNS, "columnTypes": ["Category"] * len(CATEGORY_COLUMNS), "maxBytes": 256}
+    return [
+        _tensor("numbers", "FP64", [len(NUMBER_COLUMNS)]) | numbers,
+        _tensor("categories", "BYTES", [len(CATEGORY_COLUMNS)]) | categories,
+    ]
+
+
+def _declare_transformed_table() -> dict[str, Any]:
+    transform = {
+        "type": "Python",
+        "allowCode": True,
+        "files": {"code": {"uri": Path(__file__).with_name("table_transform.py").resolve().as_uri()}},
+        "options": {"className": "Features", "batched": True, "inputs": _declare_table()},
+    }
+    features = _tensor("features", "FP64", [len(NUMBER_COLUMNS) + len(CATEGORY_COLUMNS)])
+    return {"inputs": [features], "transforms": [transform]}
+
+
+def _large_tables(suffix: str, base: str, grpc: str, rows: int) -> Kinds:
+    random = np.random.default_rng(0)
+    numbers = random.normal(size=(RECORDS, len(NUMBER_COLUMNS))).round(3).astype(object)
+    categories = random.choice([f"kind {index}" for index in range(30)], (RECORDS, len(CATEGORY_COLUMNS)))
+    # Only categories are null, because the simulated member would return NaN for a missing number.
+    is_null = random.random(categories.shape) < 0.1
+    table = np.hstack([numbers, categories.astype(object)])
+    table[:, len(NUMBER_COLUMNS) :][is_null] = None
+
+    names = NUMBER_COLUMNS + CATEGORY_COLUMNS
+    records = [dict(zip(names, row, strict=True)) for row in table.tolist()]
+    tensors = [
+        _tensor(name, "FP64" if name in NUMBER_COLUMNS else "BYTES", [RECORDS]) | {"data": column}
+        for name, column in zip(names, table.T.tolist(), strict=True)
+    ]
+
+    def post(path: str, document: object) -> Target:
+        return Target(base + path, {}, json.dumps(document).encode())
+
+    v1_path = "/v1/models/tiny:predict"
+    return post(v1_path, {"instances": records[:1]}), {
+        f"V1 records{suffix}": LargeRequest(post(v1_path, {"instances": records})),
+        f"V2 columns{suffix}": LargeRequest(post("/v2/models/tiny/infer", {"inputs": tensors})),
+    }
 
 
 def _json(rows: NDArray[Any]) -> bytes:
