@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
+from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from support.sample_transforms import declare
 from support.suspension import HOUR_MS, suspended
 from support.testbed.processes import free_ports
@@ -60,6 +61,25 @@ class EchoSplit(Split):
     def finish(self):
         return {"reversed": self.data[::-1].tobytes(), "zeros": np.flatnonzero(self.data == 0)}
 '''
+TABLE_PLUGIN = """
+from ensemble_runtime.plugins import BatchTransform, TransformOptions
+
+class HalveOptions(TransformOptions):
+    type_name = "Halve"
+    implementation = "halve:Halve"
+
+    @property
+    def is_batched(self):
+        return True
+
+    def keeps_outputs(self, parts):
+        return True
+
+class Halve(BatchTransform):
+    def preprocess(self, inputs):
+        return {"x": inputs["x"] / 2}
+"""
+"""Like AutoGluon's transform, it is batched and keeps the outputs, which no class of the type Python does."""
 
 
 def write_classifier(path: Path, shapes: Mapping[str, list[int]]) -> tuple[Row, Callable[..., NDArray[Any]]]:
@@ -87,6 +107,16 @@ def write_classifier(path: Path, shapes: Mapping[str, list[int]]) -> tuple[Row, 
 def declare_own(folder: Path, class_name: str, **options: Any) -> Row:
     (folder / "transforms.py").write_text(TRANSFORMS)
     return declare(class_name, **options) | {"files": {"code": {"uri": (folder / "transforms.py").as_uri()}}}
+
+
+def install_table_plugin(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Row:
+    metadata = folder / "site" / "halve-0.dist-info"
+    metadata.mkdir(parents=True)
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: halve\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text("[ensembles.transforms]\nHalve = halve:HalveOptions\n")
+    (metadata.parent / "halve.py").write_text(TABLE_PLUGIN)
+    monkeypatch.setenv("PYTHONPATH", str(metadata.parent), prepend=":")
+    return {"type": "Halve"}
 
 
 def configure(config: Row, spec: Row, folder: Path, serving: Row | None = None, **settings: Any) -> Row:
@@ -210,7 +240,7 @@ def test_records_of_a_stack_are_logged_and_evaluated(
         "outputs": [SCORES | {"temperature": 2}],
         "combination": {"rule": "WeightedMean"},
     }
-    records = [{"city": ("Oslo", "Łódź")[i % 2], "age": 20 + 5 * i} for i in range(12)]
+    records = [{"city": ("Oslo", "Łódź")[i % 2], "age": 20 + i % 60} for i in range(LARGE_REQUEST_ROWS + 12)]
     features = np.array([[record["age"] / 50, record["city"] == "Oslo"] for record in records], np.float32)
     if has_transform:
         inputs = [
@@ -241,6 +271,48 @@ def test_records_of_a_stack_are_logged_and_evaluated(
     members = [predict_low(features), predict_top(features, predict_low(features))]
     expected = [] if has_transform else [compute_log_loss(member, labels) for member in members]
     assert [member["metrics"]["logLoss"] for member in report["members"]] == expected
+
+
+def test_sliced_table_is_logged_with_a_stack_a_shadow_and_labels(
+    serve: Callable[..., Any], config: Row, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    low, predict_low = write_classifier(tmp_path / "low.onnx", {"x": [2]})
+    top, predict_top = write_classifier(tmp_path / "top.onnx", {"x": [2], "level1": [3]})
+    new, predict_new = write_classifier(tmp_path / "new.onnx", {"x": [2], "level1": [3]})
+    classes = np.array(["stay", "pause", "churn"])
+    spec = {
+        "members": [low | {"weight": 0}, top | {"level": 2}, new | {"level": 2, "shadow": True}],
+        "inputs": [
+            {"name": "x", "datatype": "FP32", "shape": [2], "columns": ["age", "debt"]},
+            {"name": "level1", "datatype": "FP32", "shape": [3], "stack": {"groups": [["low"]]}},
+        ],
+        "outputs": [SCORES | {"classes": classes.tolist()}],
+        "combination": {"rule": "WeightedMean"},
+        "transforms": [install_table_plugin(tmp_path, monkeypatch)],
+    }
+    server = serve(configure(config, spec, tmp_path))
+    rows = RANDOM.normal(0, 4, (2 * LARGE_REQUEST_ROWS + 5, 2)).astype(np.float32)
+    records = [{"age": age, "debt": debt} for age, debt in rows.tolist()]
+
+    body = {"instances": records, "parameters": {"return_label": True}}
+    response = post(server, "/v1/models/ensemble:predict", json=body).json()
+    log = stop_and_read(server, tmp_path)
+
+    features = rows / 2
+    expected = {"low": predict_low(features)}
+    expected["top"] = predict_top(features, expected["low"])
+    expected["new"] = predict_new(features, expected["low"])
+    received = np.float32([prediction["y"] for prediction in response["predictions"]])
+    np.testing.assert_allclose(received, expected["top"], atol=1e-5)
+    labels = [prediction["label"] for prediction in response["predictions"]]
+    assert labels == classes[received.argmax(axis=1)].tolist()
+
+    assert log.keys() == {(response["id"], row) for row in range(len(rows))}
+    logged = [log[key] for key in sorted(log)]
+    np.testing.assert_array_equal([row["input_x"] for row in logged], rows)
+    np.testing.assert_array_equal([row["output_y"] for row in logged], received)
+    for name, probabilities in expected.items():
+        np.testing.assert_allclose([row[f"output_y@{name}"] for row in logged], probabilities, atol=1e-5)
 
 
 @pytest.mark.parametrize("include_inputs", [True, False])

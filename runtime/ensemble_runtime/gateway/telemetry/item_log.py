@@ -206,8 +206,9 @@ class ItemLogger(PredictionLogger):
         """Return a sample for each task and their size, or no samples if they exceed the buffer. Runs in a thread."""
         samples = []
         size = 0
-        rows = lease.rows if self._is_batched else 1
-        for first_item, inputs in enumerate(lease.list_task_inputs()):
+        for index, inputs in enumerate(lease.list_task_inputs()):
+            first_item = index * lease.task_items
+            rows = min(lease.task_items, lease.rows - first_item)
             views = self._fill_columns(self._results, lease.results[first_item].outputs)
             views += self._fill_columns(self._inputs, inputs)
             copied = row_cells.get(first_item, [])
