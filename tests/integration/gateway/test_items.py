@@ -180,6 +180,21 @@ def test_files_survive_every_format(scans: Any, monkeypatch: pytest.MonkeyPatch)
             assert [b64decode(result["b64"]) for result in results] == expected
 
 
+@pytest.mark.parametrize("sizes", [[500_000] * 3, [3 << 20, 5]], ids=["several", "one large"])
+def test_json_holds_more_than_a_mebibyte_of_files(scans: Any, sizes: list[int]) -> None:
+    generator = random.Random(0)
+    files = [generator.randbytes(size) for size in sizes]
+    texts = [b64encode(file).decode() for file in files]
+    expected = [file[::-1] for file in files]
+
+    tensor = {"name": "scan", "datatype": "BYTES", "shape": [len(files)], "data": texts}
+    (output,) = scans.post_json({"inputs": [tensor]}).json["outputs"]
+    results = scans.post_json({"instances": [{"b64": text} for text in texts]}, path=V1_PATH).json["predictions"]
+
+    assert list(map(b64decode, output["data"])) == expected
+    assert [b64decode(result["b64"]) for result in results] == expected
+
+
 def test_raw_pixels_pass_through(photos: Any) -> None:
     pixels = np.random.default_rng(0).integers(0, 256, (2, 700, 1500, 3), np.uint8)
     tensor = triton_http.InferInput("image", list(pixels.shape), "UINT8").set_data_from_numpy(pixels)

@@ -205,3 +205,20 @@ def test_limits_are_checked_before_parsing(element: bytes, count: int, limit: st
     with pytest.raises(RequestError, match=limit):
         read_json(b'{"data": [%b]}' % b",".join([element] * count))
     assert not parsed_sizes
+
+
+@pytest.mark.parametrize(
+    ("part", "count", "has_files", "cause"),
+    [
+        (b"x", 2 << 20, False, "too long"),
+        (b"x", 33 << 20, True, "too long"),
+        (b'","', 1 << 20, True, "too many values"),
+    ],
+    ids=["text", "file", "values"],
+)
+def test_oversized_record_is_rejected_before_parsing(
+    part: bytes, count: int, has_files: bool, cause: str, parsed_sizes: list[int]
+) -> None:
+    with pytest.raises(RequestError, match=cause):
+        read_json(b'{"instances": [{"x": ["%b"]}]}' % (part * count), None, has_files=has_files)
+    assert not parsed_sizes

@@ -56,11 +56,7 @@ class ItemParser(RequestParser):
         self._file_inputs = frozenset(spec.name for spec in signature.inputs if spec.media_types)
         self._file_outputs = frozenset(spec.name for spec in signature.outputs if spec.is_file)
         self._keeps_outputs = keeps_outputs(config)
-
-    @property
-    def accepts_files(self) -> bool:
-        """Whether any input can be given as files."""
-        return bool(self._file_inputs)
+        self.accepts_files = bool(self._file_inputs)
 
     def parse_file(self, size: int, query: Mapping[str, str], is_v1: bool) -> InferRequest:
         """Build the request for a body that is one file of `size` bytes, with its parameters in the URL's query.

@@ -94,10 +94,16 @@ class ArraySplitter:
 
 
 def _find_piece(window: bytes, start: int) -> Piece | None:
-    """Return the whole elements in a window that begins with one, at the document's position `start`."""
+    """Return the whole elements in a window that begins with one, at the document's position `start`.
+
+    Raises:
+        ValueError: The window has so much punctuation that the search would need hundreds of megabytes.
+    """
     # Without the escapes, quotes alternately open and close a string.
     unescaped = window.replace(b"\\\\", b"__").replace(b'\\"', b"__")
     kinds = np.frombuffer(unescaped.translate(_KINDS), np.uint8)
+    if np.count_nonzero(kinds) > MAX_SPLIT_VALUES:
+        raise ValueError(f"the record at byte {start} has too many values; send its tensors in the binary format")
     positions = np.flatnonzero(kinds != _OTHER)
     is_in_string = np.logical_xor.accumulate(kinds[positions] == _QUOTE)
     positions = positions[~is_in_string]

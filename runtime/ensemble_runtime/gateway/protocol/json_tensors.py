@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.gateway.protocol.json_pieces import ArraySplitter, Piece
+from ensemble_runtime.gateway.protocol.json_pieces import MAX_SPLIT_BYTES, ArraySplitter, Piece
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 CHUNK_BYTES = 65_536
@@ -168,12 +168,15 @@ def count_commas(text: bytes | memoryview) -> int:
     return int(np.count_nonzero(np.frombuffer(text, np.uint8) == ord(",")))
 
 
-def load_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS) -> Any:
+def load_json(
+    raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS, *, has_files: bool = False
+) -> Any:
     """Parse JSON. In large documents, numeric arrays become `DeferredArray` objects.
 
     Args:
         raw: The document.
         max_arrays: The limit on the arrays under the key `data`. None defers the arrays under any key instead.
+        has_files: Whether strings may be files in base64, to which `MAX_METADATA_BYTES` does not apply.
 
     Raises:
         orjson.JSONDecodeError: The JSON is invalid.
@@ -186,7 +189,8 @@ def load_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_
         # Splitting is the second choice, because the numeric arrays within a record are then not deferred.
         parts, arrays = _extract_arrays(view, max_arrays, None)
     except _RemainderTooLargeError:
-        parts, arrays = _extract_arrays(view, max_arrays, ArraySplitter(view, CHUNK_BYTES, MAX_METADATA_BYTES))
+        splitter = ArraySplitter(view, CHUNK_BYTES, MAX_SPLIT_BYTES if has_files else MAX_METADATA_BYTES)
+        parts, arrays = _extract_arrays(view, max_arrays, splitter)
     if not arrays:
         return _loads(raw)
     document = _loads(b"".join(parts))
@@ -200,7 +204,7 @@ def _load_pieces(view: memoryview, pieces: list[Piece]) -> list[Any]:
     for piece in pieces:
         closing = view[piece.end : piece.end + 1] if piece.is_last else b"]"
         try:
-            parsed = _loads(b"[%b%b" % (view[piece.start : piece.end], closing))
+            parsed = _loads(b"".join((b"[", view[piece.start : piece.end], closing)))
         except orjson.JSONDecodeError as error:
             position = piece.start - 1 + len(error.doc[: error.pos].encode())
             raise ValueError(f"not valid JSON after byte {position}: {error.msg}") from None

@@ -185,6 +185,8 @@ class RequestParser:
 
     encoded_types = ENCODED_TYPES
     """Datatypes whose wire format differs from their arena format."""
+    accepts_files = False
+    """Whether any input can be given as files."""
 
     def __init__(self, config: RuntimeConfig, max_rows: int, signature: ItemSignature | None = None) -> None:
         """`signature` replaces the tensors of a row, if clients send and receive other ones."""
@@ -230,7 +232,7 @@ class RequestParser:
         Raises:
             RequestError: 400 with the field, the expected value and the remedy.
         """
-        document = _require_object(read_json(raw, MAX_ARRAYS + self._column_count), "the request")
+        document = self._read_document(raw, MAX_ARRAYS + self._column_count)
         try:
             request = self._parse_inputs(document)
         except RequestError:
@@ -245,7 +247,7 @@ class RequestParser:
         Raises:
             RequestError: 400 with the field, the expected value and the remedy.
         """
-        document = _require_object(read_json(raw, None), "the request")
+        document = self._read_document(raw, None)
         # `decode_records` would hold the GIL while it collects the keys of a large request.
         needs_fields = "inputs" in document or len(raw) > MAX_METADATA_BYTES
         decoded = None if needs_fields else self.decoder.decode_records(document.get("instances"))
@@ -255,6 +257,9 @@ class RequestParser:
             request = _build_request(decoded)
         key = "predictions" if "instances" in document else "outputs"
         return self._complete_v1(request, document.get("parameters"), key)
+
+    def _read_document(self, raw: bytes | bytearray | memoryview, max_arrays: int | None) -> dict[str, Any]:
+        return _require_object(read_json(raw, max_arrays, has_files=self.accepts_files), "the request")
 
     def parse_image(self, body: memoryview, query: Mapping[str, str], *, is_v1: bool = False) -> InferRequest:
         """Build the request for an image body, whose parameters are in the URL's query. Call this in a thread.
@@ -604,14 +609,16 @@ def undeclared_gzip() -> RequestError:
     return bad_request("the body is gzip-compressed; add the header `Content-Encoding: gzip`")
 
 
-def read_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS) -> object:
+def read_json(
+    raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS, *, has_files: bool = False
+) -> object:
     """Parse a request body as JSON; see `load_json`.
 
     Raises:
         RequestError: 400 if it is invalid.
     """
     try:
-        return load_json(raw, max_arrays)
+        return load_json(raw, max_arrays, has_files=has_files)
     except orjson.JSONDecodeError as error:
         if is_gzip(raw):
             raise undeclared_gzip() from None
