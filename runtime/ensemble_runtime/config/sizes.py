@@ -78,10 +78,19 @@ def queue_rows(config: RuntimeConfig) -> int:
 
     The minimum is 64 rows, or what fits `MAX_ARENA_BYTES` for very large rows such as segmentation masks.
     """
+    return _count_queue_rows(config, _get_row_cap(config.inputs))
+
+
+def count_short_queue_rows(config: RuntimeConfig) -> int:
+    """Like `queue_rows`, without the higher cap of a table. Release 4 and earlier size every queue this way."""
+    return _count_queue_rows(config, _MAX_QUEUE_ROWS)
+
+
+def _count_queue_rows(config: RuntimeConfig, max_rows: int) -> int:
     if config.serving.queue_rows:
         return config.serving.queue_rows
     batches = _SHARD_BATCHES * max(cell.batch_size for cell in config.cells) if config.shard else 0
-    return max(batches, count_default_queue_rows(tensor_bytes(config), _get_row_cap(config.inputs)))
+    return max(batches, count_default_queue_rows(tensor_bytes(config), max_rows))
 
 
 def is_table(inputs: Sequence[TensorSpec]) -> bool:

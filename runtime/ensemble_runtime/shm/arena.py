@@ -23,10 +23,11 @@ from numpy.typing import NDArray
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
-from ensemble_runtime.config.sharding import shard_summed_members
+from ensemble_runtime.config.sharding import expand_config, shard_summed_members
 from ensemble_runtime.config.sizes import (
     PREPROCESS_CACHE_BYTES,
     batches_in_flight,
+    count_short_queue_rows,
     is_single_process,
     queue_rows,
     row_stride,
@@ -371,6 +372,24 @@ def _assign_reporters(config: RuntimeConfig, workers: Mapping[int, int]) -> tupl
 
 def _next_power_of_two(value: int) -> int:
     return 1 << max(0, value - 1).bit_length()
+
+
+def fit_default_queue(config: RuntimeConfig) -> RuntimeConfig:
+    """Return the configuration with a shorter queue, if /dev/shm is too small for the default one of a table.
+
+    The operator of release 4, or a user's `--shm-size`, may have sized it for the shorter queue.
+    """
+    expanded = expand_config(config)
+    rows = count_short_queue_rows(expanded)
+    if rows == queue_rows(expanded):
+        return config
+    try:
+        with tempfile.TemporaryFile(dir=SHM) as file:
+            _check_capacity(shared_memory_bound(config), file.fileno())
+    except (OSError, SharedMemoryError) as error:
+        logger.warning("limiting the queue and each request to %d rows: %s", rows, error)
+        return config.model_copy(update={"serving": config.serving.model_copy(update={"queue_rows": rows})})
+    return config
 
 
 def _map_file(fd: int) -> mmap.mmap:

@@ -27,7 +27,7 @@ from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
-from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
+from ensemble_runtime.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_table import format_transform_role
@@ -123,6 +123,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
     Raises:
         EnsembleError: The runtime could not start; no process is left behind.
     """
+    config = fit_default_queue(config)
     changes_in_place = updates is not None or PROVISIONAL_VARIABLE in os.environ
     updater = Updater(UpdateFile(updates, config), cache) if changes_in_place else None
     config = expand_config(config if updater is None else updater.config)
