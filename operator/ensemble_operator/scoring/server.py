@@ -22,7 +22,7 @@ from ensemble_operator.planner import Plan
 from ensemble_operator.scoring.runtime_log import LogForwarder
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
-from ensemble_runtime.config.sizes import queue_rows, tensor_bytes
+from ensemble_runtime.config.sizes import count_short_queue_rows, queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.verification import VerificationState
 
@@ -121,7 +121,7 @@ def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
     changes = {
         "timeout_ms": max(serving.timeout_ms, MAX_DURATION_MS),
         "member_timeout_ms": 1000 * max(serving.patience, _MIN_MEMBER_TIMEOUT_SECONDS),
-        "queue_rows": serving.queue_rows or max(queue_rows(config), long_queue),
+        "queue_rows": serving.queue_rows or max(count_short_queue_rows(config), long_queue),
         "max_body_mib": max(serving.max_body_mib, Serving().max_body_mib),
         "max_connection_age_ms": None,
         "drain_ms": 0,

@@ -410,6 +410,21 @@ def test_large_table_passes_a_batched_transform_in_slices(run: Any, simulated: A
     run(simulated(transforms=[transform]), "serve_slices", log)
 
 
+async def serve_whole_table(client: Any, log: str) -> None:
+    stage = Stage(client)
+    await stage.check(*(make_item(value) for value in range(1100)), sign=-1)
+    batch_sizes = await asyncio.to_thread(Path(log).read_text)
+    assert batch_sizes.split() == ["1100"]
+    await stage.settle()
+
+
+def test_table_is_not_sliced_if_the_queue_is_set_as_for_score(run: Any, simulated: Any, tmp_path: Path) -> None:
+    log = str(tmp_path / "batches")
+    table = [ITEM[0] | {"columns": ["a", "b", "c", "d"]}]
+    transform = declare("BatchedRamp", batched=True, inputs=table, parameters={"log": log})
+    run(simulated(transforms=[transform], serving={"queueRows": 8192}), "serve_whole_table", log)
+
+
 async def transfer_files(client: Any) -> None:
     stage = Stage(client)
     pipeline = stage.pipeline

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched
 from ensemble_runtime.dispatch.port import (
@@ -24,6 +25,15 @@ from ensemble_runtime.shm.transform_link import TransformLink
 _SMALL_REQUEST_BYTES = 2**18
 """Such requests do not wait for the memory that large ones hold. `serving.queueRequests` bounds them."""
 _RETRY_AFTER = 1.0
+
+
+def _has_sliced_requests(config: RuntimeConfig) -> bool:
+    """Return whether large tables pass the transforms in slices, between which small requests get their turn."""
+    if config.serving.queue_rows is not None:  # `score` sets it, and each slice would pay the fixed costs of a call
+        return False
+    signature = config.request_signature
+    can_join_results = all(spec.fixed for spec in signature.outputs)
+    return is_batched(config.transforms or ()) and is_table(signature.inputs) and can_join_results
 
 
 class TransformStage:
@@ -49,11 +59,9 @@ class TransformStage:
         self._published_requests[gateway] = 0
         self.scheduler = StageScheduler(arena, link, loop, self.max_items, self._budget)
         self._task_items = self.max_items if self._is_batched else 1
-        # The results of slices can be joined only if they have one shape.
-        has_fixed_outputs = all(spec.fixed for spec in self.signature.outputs)
-        if self._is_batched and is_table(self.signature.inputs) and has_fixed_outputs:
+        if _has_sliced_requests(config):
             self._task_items = self.scheduler.slice_rows
-            self.max_items = config.serving.queue_rows or MAX_TABLE_ROWS  # the arena holds only a slice
+            self.max_items = MAX_TABLE_ROWS  # the arena holds only a slice
 
     def wrap(self, rows: Pipeline[Any]) -> ItemPipeline:
         """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
