@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import uvloop
 from aiohttp import web
@@ -45,6 +45,9 @@ from ensemble_runtime.storage.upload import check_destination
 from ensemble_runtime.supervise import supervisor
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
+
+if TYPE_CHECKING:
+    from ensemble_runtime.gateway.grpc.server import GrpcPort
 
 _SWEEP_SECONDS = 1.0
 _SPAN_FLUSH_SECONDS = 1.0
@@ -155,40 +158,81 @@ async def serve(
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
     context = certificate.https if certificate is not None else None
     allowed = limits.ConnectionLimits.from_config(config)
-    # The other ports start first, so that every port serves once readiness is reported.
-    other_servers, ports = [], []
-    if config.serving.grpc_port and config.shard is None:
-        from ensemble_runtime.gateway.grpc.server import GrpcPort  # grpcio is imported on demand
 
-        other_servers.append(GrpcPort(service, certificate, allowed, closing))
-        await other_servers[-1].start()
-    for name, number in config.serving.ports.items() if config.shard is None else ():
-        if name != "grpcPort":
-            is_ui = name == "pagePort"
-            app = build_app(service, ui_port=True) if is_ui else build_metrics_app(service)
-            ports.append(HttpPort(service, app, HeaderParser((), 0), closing, allowed.side, allowed.max_age_seconds))
-            await ports[-1].start(listeners.at(name, config.listen, number), context if is_ui else None)
+    # The other ports start first, so that every port serves once readiness is reported.
+    grpc_port = await _start_grpc_port(service, certificate, allowed, closing)
+    side_ports = await _start_side_ports(service, listeners, context, allowed, closing)
     header_parser = HeaderParser(_list_targets(config), service.max_body, service.authorization, service.clients)
-    ports.append(HttpPort(service, build_app(service), header_parser, closing, allowed.main, allowed.max_age_seconds))
+    main_port = HttpPort(service, build_app(service), header_parser, closing, allowed.main, allowed.max_age_seconds)
     if on_loaded is not None:
         on_loaded()
     refresh_date_header()
-    await ports[-1].start(listeners.main, context)
-    sweeper = asyncio.create_task(_sweep_periodically(ports, service.record_heartbeat))
+    await main_port.start(listeners.main, context)
+
+    http_ports = [*side_ports, main_port]
+    sweeper = asyncio.create_task(_sweep_periodically(http_ports, service.record_heartbeat))
     refresher = asyncio.create_task(_reload_credentials(service, certificate, header_parser))
     logger.info("serving '%s' over HTTP on %s", config.name, listeners.main.getsockname())
     try:
         await stop.wait()
         if isinstance(service, ShardService):
-            await service.wait_for_head(lambda: ports[-1].connection_count > 0)
+            await service.wait_for_head(lambda: main_port.connection_count > 0)
     finally:
-        await asyncio.gather(*(server.stop() for server in other_servers), *(port.stop() for port in ports))
+        await _drain_ports(grpc_port, http_ports)
         sweeper.cancel()
         refresher.cancel()
-        if service.prediction_log is not None:
-            await service.prediction_log.close(config.serving.drain_ms / 1e3 + 1)
-        if service.tracer is not None:
-            await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
+        await _flush_telemetry(service, config.serving)
+
+
+async def _start_grpc_port(
+    service: InferenceService,
+    certificate: ServerCertificate | None,
+    allowed: limits.ConnectionLimits,
+    closing: asyncio.Event,
+) -> GrpcPort | None:
+    config = service.config
+    if not config.serving.grpc_port or config.shard is not None:
+        return None
+    from ensemble_runtime.gateway.grpc.server import GrpcPort  # grpcio is imported on demand
+
+    port = GrpcPort(service, certificate, allowed, closing)
+    await port.start()
+    return port
+
+
+async def _start_side_ports(
+    service: InferenceService,
+    listeners: Listeners,
+    context: ssl.SSLContext | None,
+    allowed: limits.ConnectionLimits,
+    closing: asyncio.Event,
+) -> list[HttpPort]:
+    """Start the ports of the web UI and of the metrics, if they have their own. The metrics have no TLS."""
+    config = service.config
+    if config.shard is not None:
+        return []
+    ports = []
+    for name, number in config.serving.ports.items():
+        if name == "grpcPort":
+            continue
+        is_ui = name == "pagePort"
+        app = build_app(service, ui_port=True) if is_ui else build_metrics_app(service)
+        port = HttpPort(service, app, HeaderParser((), 0), closing, allowed.side, allowed.max_age_seconds)
+        await port.start(listeners.at(name, config.listen, number), context if is_ui else None)
+        ports.append(port)
+    return ports
+
+
+async def _drain_ports(grpc_port: GrpcPort | None, http_ports: list[HttpPort]) -> None:
+    grpc_stops = [] if grpc_port is None else [grpc_port.stop()]
+    await asyncio.gather(*grpc_stops, *(port.stop() for port in http_ports))
+
+
+async def _flush_telemetry(service: InferenceService, serving: Serving) -> None:
+    if service.prediction_log is not None:
+        await service.prediction_log.close(serving.drain_ms / 1e3 + 1)
+    if service.tracer is not None:
+        await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
 
 
 def _list_targets(config: RuntimeConfig) -> list[str]:
