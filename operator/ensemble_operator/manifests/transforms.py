@@ -9,6 +9,7 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
+from ensemble_operator.messages import format_number
 from ensemble_operator.planner import Plan, Problem, TransformStage
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
@@ -161,7 +162,7 @@ def _compute_latency_budget(objective: Objective, request_seconds: float) -> flo
     if request_seconds >= target:
         raise ManifestError(
             f"spec.objective.p99Ms: got {objective.p99_ms:g}, but the transforms alone take "
-            f"{request_seconds * 1000:,.3g} ms for a request; raise it"
+            f"{format_number(request_seconds * 1000)} ms for a request; raise it"
         )
     wanted = max(_LATENCY_FACTOR * request_seconds, _MIN_LATENCY_SHARE * target)
     return min(wanted, (target + request_seconds) / 2)

@@ -122,7 +122,7 @@ class GanttChart:
             yield _gantt_line(f"{name:>{left}} ", bars, end, width, marks).append(f" {busy:4.0%}")
         transfers = [{"name": "", **transfer} for transfer in report["transfers"]]
         yield _gantt_line(f"{'crossing':>{left}} ", transfers, end, width, {}).append(f" {len(transfers)}")
-        yield Text(f"{'':>{left}} {'0':<{width // 2}}{f'{end:.3g} ms':>{width - width // 2}}", style="dim")
+        yield Text(f"{'':>{left}} {'0':<{width // 2}}{f'{format_number(end)} ms':>{width - width // 2}}", style="dim")
         legend = Text(f"{'':>{left}} ")
         for name, letter in letters.items():
             legend.append(f"{letter if plain else '■'} ", style=_colour(name)).append(f"{name}  ")
@@ -209,7 +209,9 @@ def _schedule_chart(devices: Sequence[str], report: Report) -> str:
         axes.set(xlabel="Time (ms)", xlim=(0, max(report["choice"]["makespanMs"], 1e-9)), ylim=(1.5, -0.5))
         axes.yaxis.grid(visible=False)
 
-    tooltips = {f"bar{i}": f"{b['name']}: {b['startMs']:.3g} to {b['endMs']:.3g} ms" for i, b in enumerate(bars)}
+    tooltips = {}
+    for i, bar in enumerate(bars):
+        tooltips[f"bar{i}"] = f"{bar['name']}: {format_number(bar['startMs'])} to {format_number(bar['endMs'])} ms"
     tooltips |= {f"transfer{i}": f"{t['name']}: {t['bytes']:,} bytes" for i, t in enumerate(transfers)}
     return chart("Operators on each device over time", draw, (700, 200), tooltips)
 
