@@ -156,7 +156,7 @@ def _list_output_columns(
     dependents = [spec for spec in with_item_outputs(ensemble.spec).outputs if spec.of == output.name]
     variances = [spec for spec in dependents if spec.kind is OutputKind.VARIANCE]
     sources = (None, *members) if keeps_outputs(ensemble.spec) else (None,)
-    columns = {}
+    columns: dict[str, TensorSpec] = {}
     for spec in (output, *variances):
         columns |= {format_output_column(spec.name, source): spec for source in sources}
     return columns
