@@ -1301,8 +1301,8 @@ spec:
                         One of Softmax, Sigmoid. Default: "Softmax".
 
 
-                        Photo: Accepts JPEG files, PNG files and RGB pixels of any size, and returns boxes and masks in the
-                        photo''s pixels.
+                        Photo: Accepts image files and RGB pixels of any size, and returns boxes and masks in the photo''s
+                        pixels.
 
                         - resize <array>: The resizing for inputs of a fixed size.
 
