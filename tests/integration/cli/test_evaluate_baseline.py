@@ -120,6 +120,8 @@ def test_both_ensembles_are_scored_on_the_labelled_requests(folder: Path) -> Non
     assert report["baseline"]["comparison"]["score"] == pytest.approx(
         np.mean((SERVED_CLASSES == NEW_CLASSES)[labelled])
     )
+    supports = {entry["name"]: entry["support"] for entry in report["classes"]}
+    assert supports == {"stay": np.sum(TRUTH[labelled] == 0), "churn": np.sum(TRUTH[labelled] == 1)}
     assert "significantly better" in render_evaluation_html("retrained", report)
 
 

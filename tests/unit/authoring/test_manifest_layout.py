@@ -13,6 +13,7 @@ from ruamel.yaml import YAML
 
 from ensemble_operator.api.document import MAX_BYTES, documents
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.api.runtime_releases import UNRECORDED_RELEASE, list_newer_fields
 from ensemble_operator.authoring.manifest import MemberEntry, render_manifest, render_spec
 from ensemble_operator.authoring.signature import EnsembleSignature, MemberOverrides
 from ensemble_operator.authoring.tensors import EnsembleTensor
@@ -26,8 +27,8 @@ STORED = Path(__file__).parents[1] / "stored" / PREVIOUS_RELEASE
 MODEL = {"uri": "file://./a.onnx", "format": "ONNX"}
 
 
-def render_table(names: list[str], types: list[str], examples: list[str]) -> str:
-    fields = {"columns": tuple(names), "columnTypes": tuple(types)}
+def render_table(names: list[str], types: list[str], examples: list[str], **others: object) -> str:
+    fields = {"columns": tuple(names), "columnTypes": tuple(types), **others}
     table = EnsembleTensor("x", Datatype.BYTES, (len(names),), examples=tuple(examples), fields=fields)
     scores = EnsembleTensor("scores", Datatype.FP32, (2,))
     signature = EnsembleSignature((table,), (scores,), Predictions.PROBABILITIES, (MemberOverrides(),))
@@ -118,6 +119,16 @@ def test_options_of_a_plugin_keep_their_types() -> None:
     spec = {"transforms": [{"type": "Custom", "options": options}]}
 
     assert yaml.safe_load(push(render_spec("a", spec)))["spec"] == spec
+
+
+def test_examples_stay_private_in_every_generated_manifest() -> None:
+    text = render_table(["city", "plan"], ["String", "Category"], ["Paris", "basic"], publicExamples=False)
+    imported = render_spec("churn", yaml.safe_load(text)["spec"])
+
+    for written in (text, imported, push(text)):
+        spec = load_manifest(written, folder="/").ensemble.spec
+        assert spec.inputs[0].public_examples is False
+        assert list_newer_fields(spec, UNRECORDED_RELEASE) == ["inputs.publicExamples"]
 
 
 def test_edits_keep_the_layout() -> None:

@@ -83,3 +83,8 @@ def test_only_photos_get_a_thumbnail_and_it_has_no_metadata(tmp_path: Path) -> N
     assert Image.open(BytesIO(thumbnails["photo.jpg"])).size == (192, 96)
     ((_, html),) = render_breakdown_html(report, thumbnails)
     assert (html.count("<figure>"), html.count("<img")) == (3, 1)
+
+
+def test_classes_are_printed_for_a_log_without_members() -> None:
+    text = print_report(members=[], classes=[{"name": "cat", "support": 5, "metrics": {"f1": 0.25}}])
+    assert "0.250" in text and "The ensemble's accuracy is" in text
