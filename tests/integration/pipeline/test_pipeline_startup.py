@@ -144,3 +144,13 @@ def test_insufficient_shared_memory(
     code, errors = in_namespace(tmp_path, simulated(inputs=[tensor], serving={"queueRows": rows}), size)
     assert code == 71, errors
     assert complaint in errors.splitlines()[-1]
+
+
+def test_table_falls_back_to_the_short_queue(tmp_path: Path, simulated: Callable[..., Any]) -> None:
+    """The short queue does not fit either, so that the server exits with the size that it has tried last."""
+    columns = [f"c{index}" for index in range(256)]
+    table = {"name": "x", "datatype": "FP32", "shape": [len(columns)], "columns": columns}  # 1 KiB a row
+    code, errors = in_namespace(tmp_path, simulated(inputs=[table]), "1m")
+    assert code == 71, errors
+    assert "to 8192 rows" in errors
+    assert "needs 8 MiB" in errors.splitlines()[-1]
