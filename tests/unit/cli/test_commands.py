@@ -107,7 +107,7 @@ def test_profile_yaml_is_accepted_by_profiles_option(ensemblectl: Run, manifest:
 
 def test_profile_table_has_one_row_per_point(ensemblectl: Run, manifest: Path) -> None:
     lines = [line.split() for line in ensemblectl("profile", manifest).stdout.splitlines()]
-    assert ["big", "A100", "8", "40", "200", "600"] in lines
+    assert ["big", "A100", "8", "40", "ms", "200", "600"] in lines
 
 
 def test_invalid_manifest_prints_one_line_per_error(ensemblectl: Run, manifest: Path) -> None:
