@@ -1,4 +1,4 @@
-# One command each; `make` alone lists them.
+# Development commands. Run `make` without a target to list them.
 
 PYTHON ?= python3
 VENV := .venv
@@ -15,13 +15,17 @@ LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
 IMAGE_EXTRAS := $(addprefix --extra ,azure cli-core data grpc openvino otel s3 tokenizers trees)
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 UV_INSTALL := $(BIN)/uv pip install --python $(BIN)/python
-# Builds Kubernetes and the images where they are missing, then runs a command where real nodes may start.
+# Builds Kubernetes and the images where they are missing, then runs a command in Linux namespaces that isolate the test nodes.
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
-# A machine that is lent for its GPU may have torch, but no network to make .venv with.
+# A GPU machine may have torch installed, but no network access to create .venv.
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks tools charts
 REGISTRY ?= localhost
-# tests/compatibility is apart, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+# The runtime images that `make images` builds, and its program: docker, podman or buildah.
+VARIANTS := onnx full cuda12
+BUILDER := docker
+# tests/compatibility runs separately, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
 TESTS := tests/cluster tests/integration tests/smoke tests/unit
 SLOW_TESTS ?= $(TESTS)
 COMPATIBILITY_WORKERS ?= 2
@@ -36,17 +40,17 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-integration test-compatibility test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-overhead bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / && !/^bench-/ { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what it is worth
+demo: $(DEMO_READY) ## Train five models, serve them as one ensemble, and compare their accuracy
 	$(BIN)/python examples/digits/demo.py $(ARGS)
 
 .PHONY: demo-torch
-demo-torch: $(TORCH_READY) ## The same with neural networks in three formats; downloads torch (3 GB)
+demo-torch: $(TORCH_READY) ## Run the demo with neural networks in three formats; downloads torch (3 GB)
 	$(BIN)/python examples/digits/demo.py --torch $(ARGS)
 
 test: lint ## Check style and layers, then run the fast unit tests and the smoke tests (five minutes)
@@ -91,7 +95,7 @@ test-full-image: $(DEV_READY) ## Build the large images, with torch and with nnU
 	$(BIN)/python tests/support/downloads.py full-image
 	$(ENCLOSED) $(BIN)/pytest tests/cluster/machines/slow_nnunet_image.py
 
-test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxruntime-gpu takes onnxruntime's place
+test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxruntime-gpu replaces onnxruntime
 	$(BIN)/pytest tests/gpu
 
 announce:
@@ -100,10 +104,10 @@ announce:
 cluster-check:
 	@$(PYTHON) tests/support/testbed/enclosure.py --check
 
-cluster-demo: cluster-check $(DEV_READY) ## Bring up a cluster of real nodes, install the chart, serve the digits example, show it
+cluster-demo: cluster-check $(DEV_READY) ## Start a local cluster, install the chart, and deploy the digits example (needs root)
 	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py demo
 
-cluster-shell: cluster-check $(DEV_READY) ## The same, and then a shell with kubectl and helm
+cluster-shell: cluster-check $(DEV_READY) ## Run cluster-demo, and then open a shell with kubectl and helm
 	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py shell
 
 lint: $(DEV_READY) ## Check style, formatting and import layers
@@ -133,7 +137,18 @@ docs: $(DEV_READY) ## Build the documentation site into build/site
 release: $(DEV_READY) ## Build the wheel, sdist, chart, install.yaml and SBOMs into dist/ (REGISTRY=ghcr.io/OWNER)
 	$(BIN)/python tools/release.py --registry "$(REGISTRY)" $(if $(TAG),--tag "$(TAG)")
 
-lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requirements/)
+.PHONY: images
+images: ## Build and push the operator and runtime images: REGISTRY=HOST/PATH [VARIANTS=onnx] [BUILDER=podman]
+	@test "$(origin REGISTRY)" != file || { echo "REGISTRY: got nothing, expected a name such as ghcr.io/OWNER" >&2; exit 2; }
+	$(BUILDER) build $(ARGS) --file operator/Dockerfile --tag $(REGISTRY)/ensemble-operator:$(VERSION) .
+	$(BUILDER) push $(REGISTRY)/ensemble-operator:$(VERSION)
+	set -e; for variant in $(VARIANTS); do \
+	  image=$(REGISTRY)/ensemble-runtime:$(VERSION)-$$variant; \
+	  $(BUILDER) build $(ARGS) --file runtime/Dockerfile --build-arg VARIANT=$$variant --tag $$image .; \
+	  $(BUILDER) push $$image; \
+	done
+
+lock: $(DEV_READY) ## Update the lock files of the images, tests and demo in requirements/
 	$(LOCK) requirements/build.in -o requirements/build.lock
 	$(LOCK) pyproject.toml --extra operator -o requirements/operator.lock
 	$(LOCK) pyproject.toml --extra runtime $(IMAGE_EXTRAS) -o requirements/runtime-onnx.lock
@@ -147,7 +162,7 @@ lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requ
 	$(LOCK) requirements/release.in --constraint requirements/dev.lock -o requirements/release.lock
 	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock
 
-venv: $(DEV_READY) ## Make .venv and install the project with its tools
+venv: $(DEV_READY) ## Create .venv and install the project with its tools
 
 # `make bench NAME=real` and `make bench-real` are the same.
 .PHONY: bench
@@ -157,49 +172,49 @@ ifeq ($(filter $(NAME),$(BENCHMARKS)),)
 	@test -z "$(NAME)" || { echo "NAME: got '$(NAME)', expected one of the above" >&2; exit 2; }
 endif
 
-bench-real: $(DEV_READY) ## Published image and text models and tree folds, beside mosec and the bare engines (needs wrk)
+bench-real: $(DEV_READY) ## Published image and text models and tree folds, compared with mosec and with no server (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.real $(ARGS)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
-bench-score: $(DEV_READY) ## Batch scoring beside its plan, a PyTorch DataLoader loop and the bare models; its memory at ten times the size
+bench-score: $(DEV_READY) ## Throughput and peak memory of batch inference, compared with a PyTorch DataLoader loop
 	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
 
 bench-logging: $(DEV_READY) ## The throughput that logging 1% of the requests costs (needs wrk)
 	$(BIN)/python -m benchmarks.serving.prediction_log $(ARGS)
 
-bench-photos: $(DEV_READY) ## 1080p JPEGs per CPU core beside the plan, and small photos beside a tiled one (needs wrk)
+bench-photos: $(DEV_READY) ## Throughput for 1080p JPEGs, and latency of small photos while a large one is tiled (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.photos $(ARGS)
 
-bench-yolo: $(DEV_READY) ## Three YOLO detectors beside Ultralytics with ensemble-boxes (needs wrk; installs Ultralytics)
+bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and ensemble-boxes (needs wrk; installs Ultralytics)
 	$(BIN)/python -m benchmarks.workloads.yolo $(ARGS)
 
 .PHONY: bench-records
-bench-records: $(DEV_READY) ## JSON records for tree ensembles, beside their libraries and ONNX Runtime behind mosec (needs wrk)
+bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
 
-bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
+bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
 .PHONY: bench-tree-engines
 bench-tree-engines: $(DEV_READY) ## CPU time per row of each tree engine, at three batch sizes
 	OPENBLAS_NUM_THREADS=1 $(BIN)/python -m benchmarks.workloads.tree_engines $(ARGS)
 
-bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor beside the persisted one and mosec (needs wrk)
+bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor, compared with AutoGluon itself and mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.autogluon_serving $(ARGS)
 
-bench-autoscale: $(DEV_READY) ## The autoscaling policy beside HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
+bench-autoscale: $(DEV_READY) ## The autoscaling policy compared with HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
 	$(BIN)/python -m benchmarks.cluster.autoscale $(ARGS)
 
-bench-plumbing: $(DEV_READY) ## Requests/s of tiny members against a bare server and mosec (needs wrk)
-	$(BIN)/python -m benchmarks.serving.plumbing $(ARGS)
+bench-overhead: $(DEV_READY) ## Serving overhead with tiny members, compared with an empty aiohttp server and mosec (needs wrk)
+	$(BIN)/python -m benchmarks.serving.overhead $(ARGS)
 
-bench-gateways: $(DEV_READY) ## What further gateways bring, or cost where there is no core for them (needs wrk)
+bench-gateways: $(DEV_READY) ## Throughput and latency with one gateway process and with several (needs wrk)
 	$(BIN)/python -m benchmarks.serving.gateways $(ARGS)
 
 bench-before: $(DEV_READY) ## Throughput and latency compared with another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
 	$(BIN)/python -m benchmarks.serving.before $(ARGS)
 
-bench-waits: $(DEV_READY) ## How long small requests wait beside large ones
+bench-waits: $(DEV_READY) ## Latency of small requests while large ones are served
 	$(BIN)/python -m benchmarks.serving.waits $(ARGS)
 
 bench-grpc: $(DEV_READY) ## gRPC against an empty grpcio handler, HTTP and Triton (needs wrk and h2load; fetches nvidia-pytriton)
@@ -207,59 +222,59 @@ bench-grpc: $(DEV_READY) ## gRPC against an empty grpcio handler, HTTP and Trito
 	$(BIN)/python -m benchmarks.serving.grpc_beside_http $(ARGS)
 	$(BIN)/python -m benchmarks.serving.grpc_beside_triton $(ARGS)
 
-soak: $(DEV_READY) ## Ten minutes of mixed load with kills, slow and broken clients: no wrong answer, no leak (ARGS="--seconds 60")
+soak: $(DEV_READY) ## Check for wrong responses and leaks in ten minutes of load with injected faults (ARGS="--seconds 60")
 	$(BIN)/python -m benchmarks.serving.soak $(ARGS)
 
-bench-compute: $(DEV_READY) ## Rows/s of heavy members against the same models run bare
+bench-compute: $(DEV_READY) ## Rows/s of heavy members compared with the same models without a server
 	$(BIN)/python -m benchmarks.serving.compute $(ARGS)
 
-bench-bulk: $(DEV_READY) ## Rows/s of requests of 1,024 rows against the same models run bare, and in mosec
+bench-bulk: $(DEV_READY) ## Rows/s of requests of 1,024 rows compared with the same models without a server and in mosec
 	$(BIN)/python -m benchmarks.serving.bulk $(ARGS)
 
 bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
 	$(BIN)/python -m benchmarks.serving.cascade $(ARGS)
 
-bench-folds: $(DEV_READY) ## Folds of one model as one, beside the same members apart (needs wrk)
+bench-folds: $(DEV_READY) ## Folds of one architecture, with and without model fusion (needs wrk)
 	$(BIN)/python -m benchmarks.serving.folds $(ARGS)
 
-bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, with the default network (ARGS=--prepare only exports and profiles it)
+bench-nnunet: $(DEV_READY) ## A served nnU-Net folder compared with nnUNetv2_predict, with the default network (ARGS=--prepare only exports and profiles it)
 	$(BIN)/python -m benchmarks.workloads.nnunet $(ARGS)
 
-bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of real size, beside another commit: [BASE=a490328a]
+bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of real size, compared with another commit: [BASE=a490328a]
 	$(BIN)/python -m benchmarks.workloads.patch_cost $(ARGS)
 
-bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's promise
+bench-simulated: $(DEV_READY) ## Measured and predicted throughput on simulated GPUs
 	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
 .PHONY: bench-more-devices bench-imagenet
 bench-more-devices: $(DEV_READY) ## Scans, photos and rows with and without simulated devices that are up to 1,000 times slower
 	$(BIN)/python -m benchmarks.planner.more_devices $(ARGS)
 
-bench-imagenet: $(DEV_READY) ## Twelve ImageNet classifiers on four simulated GPUs, with JPEG photos, beside the plan
+bench-imagenet: $(DEV_READY) ## Twelve ImageNet classifiers on four simulated GPUs, with JPEG photos, compared with the plan
 	$(BIN)/python -m benchmarks.workloads.imagenet $(ARGS)
 
-bench-memory: $(DEV_READY) ## Memory of each further cell
+bench-memory: $(DEV_READY) ## Memory of each additional cell
 	$(BIN)/python -m benchmarks.serving.memory $(ARGS)
 
 bench-start: bench-first-response ## The same as first-response
 
-bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, beside mosec
+bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, compared with mosec
 	$(BIN)/python -m benchmarks.workloads.first_response $(ARGS)
 
 bench-images: $(DEV_READY) ## Sizes of the operator and ONNX images (needs root, buildah, debootstrap)
 	$(BIN)/python -m benchmarks.cluster.images $(ARGS)
 
-bench-lost-node: $(DEV_READY) ## Time without service when the node of the only copy dies (needs what test-e2e needs)
+bench-lost-node: $(DEV_READY) ## Downtime when the node of the only replica fails (needs root)
 	$(BIN)/python -m benchmarks.cluster.lost_node $(ARGS)
 
-bench-operator: $(DEV_READY) ## The operator's response, and 1,000 ensembles on 1,000 nodes (builds a control plane once)
+bench-operator: $(DEV_READY) ## The operator's reconcile latency, and its resource usage with 1,000 ensembles on 1,000 nodes (builds a control plane once)
 	$(BIN)/python -m benchmarks.cluster.operator_response $(ARGS)
 	$(BIN)/python -m benchmarks.cluster.operator_scale $(ARGS)
 
 bench-cluster: $(DEV_READY) ## Seconds from kubectl apply to the first prediction (root on Linux)
 	$(ENCLOSED) $(BIN)/python -m benchmarks.cluster.first_prediction $(ARGS)
 
-bench-span: $(DEV_READY) ## What a member on another node costs its head (needs wrk)
+bench-span: $(DEV_READY) ## Throughput and latency with half of the members in a shard (needs wrk)
 	$(BIN)/python -m benchmarks.serving.span $(ARGS)
 
 bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and against the machine's capacity
@@ -270,7 +285,7 @@ bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and 
 bench-partition-gpu: $(GPU_READY) ## Recurrent models on a GPU and a core (needs a GPU; changes .venv as test-gpu does)
 	$(BIN)/python -m benchmarks.partition.partition_gpu $(ARGS)
 
-bench-gpu: ## Compare ensembles on a GPU with its ceiling and other servers, then the image and text workflows (ARGS=--small)
+bench-gpu: ## Compare ensembles on a GPU with the same models without a server and in other servers, then the image and text workflows (ARGS=--small)
 	@$(TORCH_PYTHON) -c 'import importlib.util as u, sys; sys.exit(None if u.find_spec("torch") else "torch is missing: run make venv first")'
 	$(TORCH_PYTHON) -m benchmarks.gpu.gpu $(ARGS)
 	$(TORCH_PYTHON) -m benchmarks.gpu.gpu_workflows $(ARGS)
@@ -278,7 +293,7 @@ bench-gpu: ## Compare ensembles on a GPU with its ceiling and other servers, the
 bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many random problems
 	$(BIN)/python -m benchmarks.planner.planner_sweep $(ARGS)
 
-clean: ## Remove caches and what the demo trained; .venv stays
+clean: ## Remove caches and the demo's models, but keep .venv
 	rm -rf examples/digits/build build/digits-torch .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find $(CODE) -name __pycache__ -type d -prune -exec rm -rf {} +
 

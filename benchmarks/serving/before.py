@@ -1,4 +1,4 @@
-"""Compares this tree with another commit under the loads of the plumbing, bulk and compute benchmarks.
+"""Compares this tree with another commit under the loads of the overhead, bulk and compute benchmarks.
 
 In the environment, BASE names the commit; HEAD by default, which compares what is not committed. ONLY is a part of the
 names of the ensembles to compare, e.g. "planned". STARTS says how often both sides are started.
@@ -62,7 +62,7 @@ def before(effort: Effort) -> Report:
         cases = [case for case in _list_cases(Path(folder), tree) if ONLY in case.name]
         rows = [row for case in cases for row in _compare(case, tree, effort)]
     return Report(
-        f"With `BASE={BASE}`. The {MEMBERS} MLPs of plumbing and bulk, the CNNs of compute; binary bodies, wrk with "
+        f"With `BASE={BASE}`. The {MEMBERS} MLPs of overhead and bulk, the CNNs of compute; binary bodies, wrk with "
         f"one thread on the same cores; {effort.rounds} alternating runs of {effort.seconds:g} s after each of "
         f"{STARTS} starts, since one start is some percent faster than the next. Ratios are means of the starts, with "
         "their standard error.",

@@ -27,7 +27,7 @@ TARGET_CORES = 1.0
 PEER = "mosec"
 
 
-def plumbing(effort: Effort) -> Report:
+def measure_overhead(effort: Effort) -> Report:
     """Compare throughput at 64 connections and median latency at one."""
     row = np.random.default_rng(0).random((1, PIXELS), dtype=np.float32)
     bare = "bare aiohttp on uvloop"
@@ -97,4 +97,4 @@ def plumbing(effort: Effort) -> Report:
 
 
 if __name__ == "__main__":
-    main(plumbing, seconds=5, rounds=5)
+    main(measure_overhead, seconds=5, rounds=5)
