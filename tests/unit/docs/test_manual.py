@@ -136,6 +136,21 @@ def test_home_page_links_to_every_page() -> None:
     assert not {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")} - linked - {"index.md"}
 
 
+def count_words(page: Path) -> int:
+    """Count as `wc -w` does, including code blocks and the bars of tables."""
+    return len(page.read_text().split())
+
+
+def test_manual_is_within_its_word_limit() -> None:
+    generated = {DOCS / "reference" / name for name in ("cli.md", "manifest.md", "helm-values.md")}
+    written = set(DOCS.rglob("*.md")) - generated
+    assert sum(count_words(page) for page in written) <= 50_000
+
+
+def test_performance_page_is_within_its_word_limit() -> None:
+    assert count_words(DOCS / "design" / "performance.md") <= 2_000
+
+
 def test_generated_pages_are_up_to_date() -> None:
     pages = runpy.run_path(str(ROOT / "tools" / "reference.py"))["render_pages"]()
     assert not [page.name for page, text in pages.items() if page.read_text() != text], "run `make reference`"
@@ -185,6 +200,11 @@ def test_performance_page_quotes_recorded_figures() -> None:
         assert not quoted - recorded, section.splitlines()[0]
         checked += len(quoted)
     assert checked > 20
+
+
+def test_performance_page_names_every_result_file() -> None:
+    named = re.findall(r"`benchmarks/results/(\w+\.md)`", (DOCS / "design" / "performance.md").read_text())
+    assert set(named) == {file.name for file in ROOT.glob("benchmarks/results/*.md")}
 
 
 @pytest.mark.parametrize("file", sorted(ROOT.glob("benchmarks/results/*.md")), ids=lambda file: file.name)
