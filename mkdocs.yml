@@ -33,10 +33,18 @@ nav:
       - tutorials/tabular-blend.md
       - tutorials/nnunet.md
       - tutorials/autogluon.md
-  - How-to guides:
-      - how-to/generate-a-manifest.md
-      - how-to/write-a-manifest.md
-      - Tasks:
+  - For model owners:
+      - Import models:
+          - how-to/generate-a-manifest.md
+          - how-to/write-a-manifest.md
+          - how-to/tree-models.md
+          - how-to/training-versions.md
+          - how-to/export.md
+          - how-to/photos.md
+          - how-to/text.md
+          - how-to/yolo.md
+          - how-to/nnunet.md
+      - Combine predictions:
           - how-to/tasks/index.md
           - how-to/tasks/classification.md
           - how-to/tasks/regression.md
@@ -44,47 +52,48 @@ nav:
           - how-to/tasks/segmentation.md
           - how-to/tasks/detection.md
           - how-to/tasks/embeddings.md
-      - how-to/push.md
-      - how-to/load-models.md
-      - how-to/python-members.md
-      - how-to/export.md
-      - how-to/photos.md
-      - how-to/yolo.md
-      - how-to/nnunet.md
-      - how-to/text.md
-      - how-to/tree-models.md
-      - how-to/training-versions.md
-      - how-to/verify.md
-      - how-to/send-requests.md
-      - how-to/score-a-dataset.md
-      - how-to/score-on-a-cluster.md
-      - how-to/evaluate.md
-      - how-to/optimize.md
-      - how-to/cascades.md
-      - how-to/shadow.md
-      - how-to/log-predictions.md
-      - how-to/tune-performance.md
-      - how-to/engines.md
-      - how-to/operations.md
-      - how-to/containers.md
-      - how-to/secure-the-gateway.md
-      - how-to/monitor.md
-      - how-to/install.md
-      - how-to/gpus.md
-      - how-to/upgrade.md
-      - how-to/expose.md
-      - how-to/rollouts.md
-      - how-to/analyze-a-change.md
-      - how-to/autoscale.md
-      - how-to/gitops.md
-      - how-to/node-maintenance.md
-      - how-to/share-gpus.md
-      - how-to/share-a-cluster.md
-      - how-to/adapt-pods.md
-      - how-to/cluster-add-ons.md
-      - how-to/transforms.md
-      - how-to/write-a-plugin.md
-      - how-to/troubleshooting.md
+      - Check and improve:
+          - how-to/verify.md
+          - how-to/evaluate.md
+          - how-to/optimize.md
+          - how-to/cascades.md
+          - how-to/tune-performance.md
+          - how-to/engines.md
+          - how-to/shadow.md
+          - how-to/log-predictions.md
+      - Serve and score:
+          - how-to/operations.md
+          - how-to/containers.md
+          - how-to/push.md
+          - how-to/send-requests.md
+          - how-to/score-a-dataset.md
+          - how-to/score-on-a-cluster.md
+      - Extend:
+          - how-to/python-members.md
+          - how-to/transforms.md
+          - how-to/write-a-plugin.md
+  - For platform teams:
+      - Install:
+          - how-to/install.md
+          - how-to/production-checklist.md
+          - how-to/gpus.md
+          - how-to/cluster-add-ons.md
+          - how-to/upgrade.md
+      - Deploy:
+          - how-to/load-models.md
+          - how-to/expose.md
+          - how-to/secure-the-gateway.md
+          - how-to/adapt-pods.md
+          - how-to/gitops.md
+          - how-to/rollouts.md
+          - how-to/analyze-a-change.md
+      - Operate:
+          - how-to/monitor.md
+          - how-to/autoscale.md
+          - how-to/node-maintenance.md
+          - how-to/share-a-cluster.md
+          - how-to/share-gpus.md
+          - how-to/troubleshooting.md
   - Reference:
       - reference/manifest.md
       - reference/combinations.md
