@@ -53,6 +53,7 @@ class Shell:
             "KUBECONFIG": str(plane.kubeconfig(namespace=namespace)),
             **{f"HELM_{place}_HOME": str(folder) for place in ("CACHE", "CONFIG", "DATA")},
             "KUBECACHEDIR": str(folder),
+            "REGISTRY": "registry.example.com/ml",  # as the README exports it
         }
 
     def run(self, text: str, *more: str) -> str:
@@ -104,6 +105,8 @@ def test_helm_commands_succeed(shell: Shell, helm: Helm, control_plane: ControlP
     for verb in ("package", "install", "upgrade", "uninstall"):
         for command in lines:
             if command.words[1] == verb:
+                if verb == "install":  # several pages install the same release
+                    shell.run("helm uninstall ensembles --namespace ensembles --ignore-not-found")
                 text = command.text.partition("  #")[0].replace("OLDER-CHART", "charts/ensembles")
                 shell.run(text, *more.get(verb, ()))
     assert list(tmp_path.glob("ensembles-*.tgz"))

@@ -81,7 +81,8 @@ sys.exit(pytest.main(sys.argv[1:], plugins=[Plugin()]))
 
 @pytest.mark.lengthy
 def test_ci_compares_each_row_of_the_readme_with_its_library() -> None:
-    links = re.findall(r"^\| \[.+?\]\((.+?)\)", (ROOT / "README.md").read_text().split("\n## ")[0], re.MULTILINE)
+    results = (ROOT / "README.md").read_text().partition("\n## Results\n")[2].partition("\n## ")[0]
+    links = re.findall(r"^\| \[.+?\]\((.+?)\)", results, re.MULTILINE)
     assert len(links) >= 5
 
     files = [file for file in TEST_FILES if re.search(r"mark\.readme\(", file.read_text())]
