@@ -1,7 +1,5 @@
 """The identifiers of a rollout, and the ControllerRevisions that store specs for rollbacks.
 
-The operator's design page compares the five identifiers in one table.
-
 A version is computed from the spec, never from the rendered pod. An operator upgrade that renders
 pods differently therefore restarts nothing, and neither does a change that no pod would notice, such as `replicas`.
 

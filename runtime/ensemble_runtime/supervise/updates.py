@@ -1,5 +1,15 @@
 """Applies the update file to a running runtime: downloads models, waits for the cells, and switches versions.
 
+An update has five steps:
+
+1. Check. `check_in_place`, which the operator calls too, accepts the change or reports why it needs a restart.
+2. Download. A child process fetches the new files and verifies their digests.
+3. Load. The version is published in shared memory. Each prediction process that runs a changed member loads, tunes and
+   warms up the new model in a thread, while it serves the old one. A fused group is loaded again as a whole.
+4. Switch. When all of them have acknowledged, the version becomes current, or waits as the candidate. Each request
+   carries its version's number, so no process needs to switch at the same moment as another.
+5. Unload. When no gateway holds a request of the old version, the processes drop the models that only it used.
+
 Postponed autotuning is an update too: a version with the same settings and files, whose members are loaded again.
 """
 

@@ -7,7 +7,8 @@ time until a request's own round completes. Cells of one member are interchangea
 busy, and then for the first to become idle. A response needs every device involved, so its latency is their maximum,
 assuming independence. In a cascade, the latencies of the stages that a request reaches add up.
 
-The model is validated against `simulation`, which is exact but slow.
+The model is validated against `simulation`, which is exact but slow. It can underestimate the p99 by half if cells of
+very different speed serve one member, so a plan reports only simulated figures.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ in a cascade. With w the cell's share of member m's work, the minimum time T per
 and the rate is 1 / T. The capacity f is 1, the measured interference factor of co-located cells, or the device count of
 a group of identical devices. Regardless of f, no cell is busy more than all of the time. On CPU, p includes the cost of
 switching between members. If transfers overlap with compute, p is the longest of upload, compute and download.
+
+The runtime is not given the shares, because its scheduling of shared devices reaches the optimum in simulation.
 """
 
 from __future__ import annotations
