@@ -40,7 +40,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-integration test-compatibility test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-overhead bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-overhead bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
@@ -168,7 +168,7 @@ venv: $(DEV_READY) ## Create .venv and install the project with its tools
 .PHONY: bench
 bench: $(addprefix bench-,$(filter $(NAME),$(BENCHMARKS))) ## Run a benchmark: NAME=real [ARGS=--record]; without NAME, list them
 ifeq ($(filter $(NAME),$(BENCHMARKS)),)
-	@awk -F ':.*## ' 'sub(/^bench-/, "") { printf "  make bench NAME=%-16s %s\n", $$1, $$2 }' Makefile | sort
+	@awk -F ':.*## ' 'NF > 1 && sub(/^bench-/, "") { printf "  make bench NAME=%-16s %s\n", $$1, $$2 }' Makefile | sort
 	@test -z "$(NAME)" || { echo "NAME: got '$(NAME)', expected one of the above" >&2; exit 2; }
 endif
 
@@ -207,6 +207,9 @@ bench-autoscale: $(DEV_READY) ## The autoscaling policy compared with HPAs, in s
 
 bench-overhead: $(DEV_READY) ## Serving overhead with tiny members, compared with an empty aiohttp server and mosec (needs wrk)
 	$(BIN)/python -m benchmarks.serving.overhead $(ARGS)
+
+# An earlier name, which is not listed.
+bench-plumbing: bench-overhead
 
 bench-gateways: $(DEV_READY) ## Throughput and latency with one gateway process and with several (needs wrk)
 	$(BIN)/python -m benchmarks.serving.gateways $(ARGS)

@@ -28,6 +28,12 @@ def test_each_name_runs_existing_scripts_under_both_spellings() -> None:
         assert all((ROOT / script).is_file() for script in scripts), name
 
 
+def test_earlier_name_still_runs_but_is_not_listed() -> None:
+    commands = run_make("--dry-run", "bench", "NAME=plumbing").stdout
+    assert "benchmarks.serving.overhead" in commands
+    assert "plumbing" not in run_make("bench", "NAME=").stdout
+
+
 def test_unknown_name_is_an_error() -> None:
     done = run_make("bench", "NAME=absent")
     assert done.returncode != 0
