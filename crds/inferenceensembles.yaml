@@ -231,13 +231,15 @@ spec:
                           properties:
                             maxLength:
                               description: 'The most tokens of a row, including special tokens: `model_max_length` in transformers.
-                                The input''s `maxLength` and the model''s own limit apply too.'
+                                The input''s `maxLength` and the model''s own limit apply too. `init` takes it from tokenizer_config.json,
+                                or without that file from tokenizer.json. Otherwise it writes the model''s limit or 1024,
+                                and never more than 8192.'
                               maximum: 16777216
                               minimum: 1
                               type: integer
                             side:
                               description: 'Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json,
-                                or else Right.'
+                                or else Right. `init` prefers `truncation_side` in tokenizer_config.json.'
                               enum:
                               - Left
                               - Right
@@ -525,13 +527,15 @@ spec:
                           properties:
                             maxLength:
                               description: 'The most tokens of a row, including special tokens: `model_max_length` in transformers.
-                                The input''s `maxLength` and the model''s own limit apply too.'
+                                The input''s `maxLength` and the model''s own limit apply too. `init` takes it from tokenizer_config.json,
+                                or without that file from tokenizer.json. Otherwise it writes the model''s limit or 1024,
+                                and never more than 8192.'
                               maximum: 16777216
                               minimum: 1
                               type: integer
                             side:
                               description: 'Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json,
-                                or else Right.'
+                                or else Right. `init` prefers `truncation_side` in tokenizer_config.json.'
                               enum:
                               - Left
                               - Right
@@ -1600,13 +1604,15 @@ spec:
                         properties:
                           maxLength:
                             description: 'The most tokens of a row, including special tokens: `model_max_length` in transformers.
-                              The input''s `maxLength` and the model''s own limit apply too.'
+                              The input''s `maxLength` and the model''s own limit apply too. `init` takes it from tokenizer_config.json,
+                              or without that file from tokenizer.json. Otherwise it writes the model''s limit or 1024, and
+                              never more than 8192.'
                             maximum: 16777216
                             minimum: 1
                             type: integer
                           side:
                             description: 'Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json,
-                              or else Right.'
+                              or else Right. `init` prefers `truncation_side` in tokenizer_config.json.'
                             enum:
                             - Left
                             - Right
@@ -1679,7 +1685,8 @@ spec:
                         default: Margin
                         description: 'Confidence measure. A row exits if: Margin: the top class leads by at least the threshold.
                           Entropy: the entropy in nats is below it. Votes: the share of members so far that vote for the top
-                          class is above it.'
+                          class is above it. With GeometricMean the margin is in log space, and with HardVote all three are
+                          computed on the votes.'
                         enum:
                         - Margin
                         - Entropy
@@ -1988,7 +1995,9 @@ spec:
                         minLength: 1
                         type: string
                       maxRequests:
-                        description: Maximum concurrent requests per client. Further requests get 429.
+                        description: Maximum concurrent requests per client, including each request of a stream. Further requests
+                          get 429. Several gateways share this limit for the first 4096 keys, and apply it separately to the
+                          others.
                         maximum: 65536
                         minimum: 1
                         type: integer
@@ -3142,8 +3151,9 @@ spec:
                 type: object
                 properties:
                   state:
-                    description: 'Compared with the operator''s default images: Current, Outdated, Upgrading, RolledBack,
-                      Pinned.'
+                    description: 'Current: the ensemble runs the operator''s default images. Outdated: it runs others. Upgrading:
+                      other images are being rolled out or rolled back. RolledBack: the default images failed, the previous
+                      ones serve, and the condition Degraded has the error. Pinned: it has its own `spec.placement.image`.'
                     maxLength: 1024
                     type: string
                   images:

@@ -178,7 +178,13 @@ class RuntimeState(StrEnum):
 class RuntimeStatus(Schema):
     """The runtime images of an ensemble."""
 
-    state: Text = Field(description=f"Compared with the operator's default images: {', '.join(RuntimeState)}.")
+    state: Text = Field(
+        description=(
+            "Current: the ensemble runs the operator's default images. Outdated: it runs others. Upgrading: other "
+            "images are being rolled out or rolled back. RolledBack: the default images failed, the previous ones "
+            "serve, and the condition Degraded has the error. Pinned: it has its own `spec.placement.image`."
+        )
+    )
     images: tuple[Text, ...] | None = Field(None, max_length=MAX_IMAGES, description="The images of the pods.")
     blocked_by: Text | None = Field(None, description="Why the ensemble cannot be upgraded at present.")
 

@@ -354,7 +354,7 @@ def export(
         typer.Option(
             metavar="LIBRARY:NAME",
             help="The architecture of the checkpoints: timm:NAME, torchvision:NAME, or MODULE:FUNCTION, which is "
-            "imported and called. Default: the timm model that the file identifies.",
+            "imported and called; MODULE may be a .py file. Default: the timm model that the file identifies.",
         ),
     ] = None,
     shape: Annotated[
@@ -492,7 +492,8 @@ def up(
     """Serve an ensemble on this machine until Ctrl-C.
 
     Validates the manifest, fetches the models, plans, and starts the runtime. Prints example requests once the server
-    is ready. Uses the plan that `plan --measure` cached, if there is one.
+    is ready, and the seconds of each stage of the start (`startupSeconds` in JSON). Uses the plan that `plan --measure`
+    cached, if there is one.
 
     Members without a cached profile are measured briefly, which gives a provisional plan. `ensemblectl profile`
     measures full profiles for the next start. Members on CPUs that have not been autotuned serve on their reference
@@ -1005,6 +1006,7 @@ def optimize(
 
     Tries BF16, FP16 and calibrated INT8 for each member, and with --search also fewer members and a cascade. Tests the
     combined output on held-out rows, with 95% confidence. The members' outputs are kept, so another target is fast.
+    Precisions or a cascade that --search excludes stay as they are, and count against the agreement.
 
     [bold]Examples[/]
 

@@ -5,6 +5,15 @@ pods differently therefore restarts nothing, and neither does a change that no p
 
 A spec revision covers all fields that replicas are planned and built from. Like those of a StatefulSet, it is stored in
 a ControllerRevision that is named after its content. The other fields always follow the current spec.
+
+A rollout has five identifiers:
+
+- The version covers the fields that pods are built from, and the model digests. Responses name it as `revision`.
+- The pod revision is usually the version that its first pod started with, so only a rolling update changes it. It is
+  the label `ensembles.dev/revision`.
+- The spec revision also covers fields such as `objective` and `devices`. It is the label `ensembles.dev/edition`.
+- The desired-spec hash omits `replicas`, `autoscaling` and `restartedAt`, so that only other edits retry a failure.
+- The rollout ID covers the spec revision and the last command, so `promote` and `abort` apply to one attempt.
 """
 
 from __future__ import annotations

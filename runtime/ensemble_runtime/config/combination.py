@@ -93,7 +93,8 @@ class Cascade(Schema):
         description=(
             "Confidence measure. A row exits if: Margin: the top class leads by at least the threshold. "
             "Entropy: the entropy in nats is below it. Votes: the share of members so far that vote for the "
-            "top class is above it."
+            "top class is above it. With GeometricMean the margin is in log space, and with HardVote all three are "
+            "computed on the votes."
         ),
     )
     audit: float | None = Field(

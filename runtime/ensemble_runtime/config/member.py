@@ -65,12 +65,14 @@ class Truncation(Schema):
 
     max_length: int | None = optional(
         "The most tokens of a row, including special tokens: `model_max_length` in transformers. The input's "
-        "`maxLength` and the model's own limit apply too.",
+        "`maxLength` and the model's own limit apply too. `init` takes it from tokenizer_config.json, or without that "
+        "file from tokenizer.json. Otherwise it writes the model's limit or 1024, and never more than 8192.",
         ge=1,
         le=2**24,
     )
     side: TruncationSide | None = optional(
-        "Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json, or else Right."
+        "Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json, or else Right. "
+        "`init` prefers `truncation_side` in tokenizer_config.json."
     )
 
 

@@ -50,7 +50,13 @@ class ApiKeys(Schema):
         None, min_length=1, description="Outside a cluster: a file with one NAME=KEY line for each client."
     )
     max_requests: int | None = Field(
-        None, ge=1, le=65_536, description="Maximum concurrent requests per client. Further requests get 429."
+        None,
+        ge=1,
+        le=65_536,
+        description=(
+            "Maximum concurrent requests per client, including each request of a stream. Further requests get 429. "
+            "Several gateways share this limit for the first 4096 keys, and apply it separately to the others."
+        ),
     )
 
 

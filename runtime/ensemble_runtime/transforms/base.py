@@ -68,6 +68,7 @@ class MemberPart:
     """A row that skips the later transforms, and that only one member predicts.
 
     Its outputs are that member's own, as in ``output@member``, without derived ones such as labels.
+    `member` is a name from `TransformContext.members`, so the transform's options must set `names_members`.
     """
 
     inputs: Tensors

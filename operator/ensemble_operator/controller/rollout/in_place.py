@@ -2,6 +2,9 @@
 
 Each decision is first stored in the candidate's ControllerRevision, and the pods' annotations follow from the stored
 state in the next cycle. An operator that is killed at any point therefore continues where it was.
+
+The runtime reads its annotation from a downward-API volume. Pods therefore need no credentials and no further listener,
+and a restarted container finds the current version.
 """
 
 from __future__ import annotations
