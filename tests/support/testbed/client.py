@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import http.client
 import json
+import select
 import ssl
+from collections import deque
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -26,14 +29,27 @@ class ApiError(Exception):
         self.message = message
 
 
+def _is_open(connection: http.client.HTTPConnection) -> bool:
+    """Return whether an idle connection is usable. It becomes readable when the server closes it or is killed."""
+    if connection.sock is None:
+        return False
+    poller = select.poll()
+    poller.register(connection.sock, select.POLLIN)
+    return not poller.poll(0)
+
+
 class Client:
-    """A client for one user. It opens a connection per request, so it is thread-safe."""
+    """A client for one user. It is thread-safe, because each request has a connection to itself.
+
+    Connections are kept alive: a TLS handshake costs several times as much CPU time as a request.
+    """
 
     def __init__(self, url: str, ca: Path, token: str) -> None:
         self.url = url
         self.ca = ca
         self.token = token
         self._paths: dict[tuple[str, str], tuple[str, bool]] = {}
+        self._idle_connections: deque[http.client.HTTPConnection] = deque()
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
@@ -48,8 +64,7 @@ class Client:
             ApiError: The server rejected the request.
             OSError: There was no response.
         """
-        where = urlsplit(self.url)
-        connection = self._connection(where.scheme, where.netloc)
+        connection = self._take_connection()
         headers = {"Accept": "application/json", "Content-Type": media}
         if self.token:  # otherwise `kubectl proxy` authenticates, unless the request has credentials
             headers["Authorization"] = f"Bearer {self.token}"
@@ -61,9 +76,12 @@ class Client:
             answer = connection.getresponse()
             content = answer.read().decode(errors="replace")
         except http.client.HTTPException as error:
-            raise OSError(f"{method} {path}: {error!r}") from error
-        finally:
             connection.close()
+            raise OSError(f"{method} {path}: {error!r}") from error
+        except OSError:
+            connection.close()
+            raise
+        self._idle_connections.append(connection)
         is_json = "json" in (answer.getheader("Content-Type") or "")
         result = json.loads(content) if is_json and content else content
         if answer.status >= 300:
@@ -71,10 +89,19 @@ class Client:
             raise ApiError(answer.status, told.get("reason", answer.reason), told.get("message", content))
         return result
 
-    def _connection(self, scheme: str, netloc: str) -> http.client.HTTPConnection:
-        if scheme == "http":  # `kubectl proxy` adds the credentials
-            return http.client.HTTPConnection(netloc, timeout=TIMEOUT_SECONDS)
-        return http.client.HTTPSConnection(netloc, context=self._tls, timeout=TIMEOUT_SECONDS)
+    def _take_connection(self) -> http.client.HTTPConnection:
+        """Return an idle connection that is still open, or else a new one."""
+        with suppress(IndexError):  # none is left
+            while True:
+                connection = self._idle_connections.pop()
+                if _is_open(connection):
+                    return connection
+                connection.close()
+
+        address = urlsplit(self.url)
+        if address.scheme == "http":  # `kubectl proxy` adds the credentials
+            return http.client.HTTPConnection(address.netloc, timeout=TIMEOUT_SECONDS)
+        return http.client.HTTPSConnection(address.netloc, context=self._tls, timeout=TIMEOUT_SECONDS)
 
     def get(self, path: str, **query: str | int | bool) -> Any:
         """An object, or a list with its envelope."""
