@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.protocol.parser import InferRequest, is_gzip, unde
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.gateway.response import ResponseTemplate
 from ensemble_runtime.gateway.service import InferenceService
-from ensemble_runtime.vision.image_formats import FORMAT_NAMES
+from ensemble_runtime.vision.image_formats import UNKNOWN_FORMAT_HINT
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
@@ -257,7 +257,7 @@ class BodyBuffer:
         elif self.has_image():
             request = parser.parse_image(body, self._query or {}, is_v1=self._is_v1)
         elif self._is_unknown_file(body):
-            raise bad_request(f"the request is not valid JSON, and not an image in one of the formats {FORMAT_NAMES}")
+            raise bad_request(f"the request is not valid JSON, and not a known image; {UNKNOWN_FORMAT_HINT}")
         elif self._is_v1:
             request = parser.parse_v1(body)
         else:

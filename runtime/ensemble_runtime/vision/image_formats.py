@@ -47,8 +47,11 @@ IMAGE_FORMATS = (
     ImageFormat("TIFF", "image/tiff", rb"II[*+]\x00|MM\x00[*+]"),
     ImageFormat("JPEG2000", "image/jp2", rb"\x00\x00\x00\x0cjP  |\xff\x4f\xff\x51"),
     ImageFormat("PPM", "image/x-portable-anymap", rb"P[1-6]\s"),
+    # TGA has no magic number. Its second and third bytes, the types of palette and image, never start JSON.
+    ImageFormat("TGA", "image/x-tga", rb".[\x00\x01][\x02\x03\x0a\x0b]|.\x01[\x01\x09]"),
 )
 FORMAT_NAMES = ", ".join(image_format.name for image_format in IMAGE_FORMATS)
+UNKNOWN_FORMAT_HINT = f"expected one of {FORMAT_NAMES}; convert it to PNG, or send it with `ensemblectl predict`"
 _SIGNATURES = re.compile(b"|".join(b"(%b)" % image_format.signature for image_format in IMAGE_FORMATS), re.DOTALL)
 
 
@@ -70,7 +73,7 @@ def open_request_image(content: bytes, source: str) -> AbstractContextManager[Im
 
     image_format = detect_format(content)
     if image_format is None:
-        raise DataError(f"{source}: cannot identify the image; expected one of {FORMAT_NAMES}")
+        raise DataError(f"{source}: cannot identify the image; {UNKNOWN_FORMAT_HINT}")
     Image.preinit()
     if image_format.pillow_name not in Image.OPEN:
         Image.init()  # imports all of Pillow's plug-ins, which the most common formats do not need

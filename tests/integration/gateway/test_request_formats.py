@@ -299,8 +299,9 @@ def test_every_image_format_has_the_same_limits(start: Start) -> None:
         huge = BytesIO()
         Image.new("L", (1000, 501)).save(huge, kind)
         assert "501000 pixels" in get_error(served.post(huge.getvalue()), 413), kind
-    for kind in ("TGA", "EPS"):
-        assert FORMAT_NAMES in get_error(served.post(encode_image((8, 8), kind)))
+    for kind in ("ICO", "EPS"):
+        error = get_error(served.post(encode_image((16, 16), kind)))
+        assert FORMAT_NAMES in error and "convert it to PNG" in error
 
 
 @pytest.mark.filterwarnings("ignore:Corrupt EXIF", "ignore:Tag data larger than file")

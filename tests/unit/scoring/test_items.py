@@ -45,7 +45,7 @@ def test_every_item_has_a_stem_of_its_own(tmp_path: Path) -> None:
         ("a.bmp", MEDIA_TYPES, None, False),
         ("a.bmp", MEDIA_TYPES, 1000, True),
         ("a.bmp", PHOTO.media_types, None, True),
-        ("a.tga", MEDIA_TYPES, None, True),
+        ("a.ico", MEDIA_TYPES, None, True),
     ],
     ids=["accepted", "too large", "earlier server", "rare format"],
 )

@@ -236,12 +236,19 @@ def test_corrupt_file_is_an_invalid_item(content: bytes) -> None:
     assert not isinstance(error.value, ItemTooLargeError)
 
 
-@pytest.mark.parametrize("kind", ["WEBP", "BMP", "GIF", "TIFF", "JPEG2000", "PPM"])
+@pytest.mark.parametrize("kind", ["WEBP", "BMP", "GIF", "TIFF", "JPEG2000", "PPM", "TGA"])
 def test_other_formats_equal_pillow_within_the_same_limit(kind: str) -> None:
     file = encode_photo(make_noise((24, 24)), kind)
     np.testing.assert_array_equal(prepare_row(file), Image.open(BytesIO(file.tobytes())).convert("RGB"))
     with pytest.raises(ItemTooLargeError, match="maxPixels"):
         prepare_row(file, maxPixels=500)
+
+
+@pytest.mark.parametrize("mode", ["L", "P", "RGBA"])
+@pytest.mark.parametrize("options", [{}, {"rle": True, "id_section": b"camera"}])
+def test_each_type_of_tga_is_recognized(mode: str, options: dict[str, object]) -> None:
+    photo = make_noise((24, 24)).convert(mode)
+    np.testing.assert_array_equal(prepare_row(encode_photo(photo, "TGA", **options)), photo.convert("RGB"))
 
 
 def test_unsupported_format_gets_the_list_of_formats() -> None:
