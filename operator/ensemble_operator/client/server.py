@@ -7,7 +7,7 @@ import os
 import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
@@ -207,6 +207,13 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
     )
 
 
+def restore_examples(server: ServedModel, spec: EnsembleSpec) -> ServedModel:
+    """Return a model with the `examples` of its manifest. A server replaces private ones with synthetic values."""
+    examples = {tensor.name: tuple(tensor.examples) for tensor in spec.request_signature.inputs}
+    inputs = [replace(tensor, examples=examples.get(tensor.name) or tensor.examples) for tensor in server.inputs]
+    return replace(server, inputs=tuple(inputs))
+
+
 def read_progress(server: ServedModel, request_id: str) -> float | None:
     """Return the finished fraction of a running request, or None if this connection's gateway does not know it."""
     try:
@@ -357,4 +364,5 @@ def resolve_server(address: str, port: int) -> ServedModel:
         raise DataError(f"got '{address}', expected http://HOST:PORT or a manifest file; there is no such file")
     ensemble = read_manifest(Path(address)).ensemble
     scheme = "http" if ensemble.spec.serving.tls is None else "https"
-    return discover_model(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)
+    server = discover_model(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)
+    return restore_examples(server, ensemble.spec)

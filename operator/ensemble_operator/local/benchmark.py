@@ -12,6 +12,7 @@ from ensemble_operator.client.server import ServedModel, cascade_counts, list_tu
 from ensemble_operator.data.files import find_sources
 from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs
+from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.messages import format_names, note, progress, warn
 from ensemble_runtime.errors import DataError
 
@@ -36,14 +37,19 @@ def benchmark_server(server: ServedModel, load: Load, data: Path | None = None) 
         task = bar.add_task(
             "loading", total=1, detail=f"{load.connections} connections, {load.rows} row(s) per request"
         )
-        result = generate_load(server, load, lambda share: bar.update(task, completed=share), inputs)
+        try:
+            result = generate_load(server, load, lambda share: bar.update(task, completed=share), inputs)
+        except ServerRefusedError:
+            if data is None:
+                note("the rows were synthetic; if a model rejects them, pass your own with --data")
+            raise
     rows_after, member_rows_after = cascade_counts(server)
 
     if data is None and server.takes_files:
         note(f"the photos were synthetic, of {PHOTO_SIZE[0]} x {PHOTO_SIZE[1]} pixels; pass your own with --data")
     if data is None and result.unknown_categories:
         columns = format_names(dict.fromkeys(column for _, column in result.unknown_categories))
-        warn(f"the synthetic rows have unknown categories in {columns}; list real rows in `examples`")
+        warn(f"the synthetic rows have unknown categories in {columns}; pass real rows with --data")
     document = result.document()
     if server.predicted_rows_per_second:
         document["predictedRowsPerSecond"] = server.predicted_rows_per_second

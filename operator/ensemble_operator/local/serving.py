@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from ensemble_operator.client.load_generator import Load, generate_load
-from ensemble_operator.client.server import ServedModel, discover_model, get_json, is_ready
+from ensemble_operator.client.server import ServedModel, discover_model, get_json, is_ready, restore_examples
 from ensemble_operator.errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.inventory.local import count_local_cores
 from ensemble_operator.local.models import fetch_missing, members_to_load
@@ -279,7 +279,8 @@ def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False)
     config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
     with RuntimeProcess(config) as runtime:
         runtime.wait_until_ready(quiet=quiet)
-        yield discover_model(runtime.url, prepared.ensemble.metadata.name)
+        server = discover_model(runtime.url, prepared.ensemble.metadata.name)
+        yield restore_examples(server, prepared.ensemble.spec)
 
 
 def _choose_saturating_load(server: ServedModel, plan: Plan) -> Load:

@@ -1,4 +1,4 @@
-"""The example requests of the OpenAPI document and of `ensemblectl up`.
+"""The examples that clients see: in the OpenAPI document, the model configuration and `ensemblectl up`.
 
 An input's `examples` may be rows of the user's data, so an example is synthetic wherever a model allows that. The
 exception is a category, because an encoder may reject any value that it was not trained on.
@@ -74,6 +74,17 @@ def build_v1_example(config: RuntimeConfig) -> Document:
     return _add_label_parameter({"instances": [record]}, config)
 
 
+def list_configuration_examples(spec: TensorSpec, config: RuntimeConfig) -> list[str]:
+    """Return an input's `examples` for the model configuration, or synthetic values if they are marked private.
+
+    Without `publicExamples`, the list is complete, because `bench URL` and other clients of earlier releases read it.
+    """
+    is_private = spec.public_examples is False
+    if not (is_private and spec.examples):
+        return list(spec.examples)
+    return _list_public_texts(spec, config, max(len(spec.examples), len(spec.columns or ())))
+
+
 def list_column_types(spec: TensorSpec) -> tuple[ColumnType, ...]:
     """Return the type of each of an input's `columns`. Without `columnTypes`, its datatype decides."""
     if spec.column_types:
@@ -110,19 +121,24 @@ def _name_values(spec: TensorSpec, values: list[Value]) -> Document:
 
 def _list_values(spec: ItemSpec, config: RuntimeConfig) -> list[Value]:
     """Return one row of an input in row-major order, as values of its datatype."""
+    texts = _list_public_texts(spec, config, math.prod(_get_example_shape(spec)))
+    return [_parse_value(text, spec) for text in texts]
+
+
+def _list_public_texts(spec: TensorSpec, config: RuntimeConfig, count: int) -> list[str]:
+    """Return the first values of an input's rows, in the spelling of `examples`."""
     column_types = list_column_types(spec)
     may_show_categories = spec.public_examples is None and not _has_real_examples(config)
-    values = []
-    for position in range(math.prod(_get_example_shape(spec))):
+    texts = []
+    for position in range(count):
         column_type = column_types[position % len(column_types)] if column_types else None
         example = spec.examples[position % len(spec.examples)] if spec.examples else ""
         is_public = bool(spec.public_examples and spec.examples)
         if is_public or (may_show_categories and _may_be_category(example, column_type, spec)):
-            text = example
+            texts.append(example)
         else:
-            text = _make_synthetic_value(column_type, spec, example)
-        values.append(_parse_value(text, spec))
-    return values
+            texts.append(_make_synthetic_value(column_type, spec, example))
+    return texts
 
 
 def _has_real_examples(config: RuntimeConfig) -> bool:

@@ -200,8 +200,9 @@ class TensorSpec(Schema):
         "written as strings, and the empty string is null.",
     )
     public_examples: bool | None = optional(
-        "For an input, whether `/openapi.json` and `ensemblectl up` may show its `examples`. By default they show only "
-        "categories, and nothing if a member is a Python class or has a tokenizer."
+        "For an input, whether clients may see its `examples`. If unset, the model configuration and the web UI show "
+        "all of them. `/openapi.json` and `ensemblectl up` then show only categories and integers, and nothing if a "
+        "member is a Python class or has a tokenizer."
     )
     rule: RuleName | None = Field(
         None, description="For an output, a rule that overrides `combination.rule`; labels are voted on."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from io import BytesIO
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from fastapi.openapi.models import OpenAPI
 from jsonschema import Draft202012Validator
 from PIL import Image
 
+from ensemble_operator.client.server import discover_model, resolve_server
 from ensemble_runtime.config.example_requests import build_v1_example
 
 Start = Callable[..., Any]
@@ -89,9 +91,30 @@ def test_columns_have_their_types(start: Start) -> None:
 def test_examples_show_only_categories_by_default(start: Start, fields: Any, record: Any) -> None:
     served = start_table(start, [tensor | fields for tensor in TABLE])
     assert send_examples(served) == record
-    text = served.get("/openapi.json").body.decode()
+    document = served.get("/openapi.json").body.decode()
+    configuration = served.get("/v2/models/digits/config").body.decode()
     for name in ("debt", "zone", "city", "born", "note"):
-        assert (str(REAL[name]) in text) == (record[name] == REAL[name])
+        assert (str(REAL[name]) in document) == (record[name] == REAL[name])
+        assert (str(REAL[name]) in configuration) == fields.get("publicExamples", True)
+
+
+def test_configuration_lists_the_examples_of_a_released_manifest(start: Start) -> None:
+    examples = ["0.25", "17.5", "2.75"]
+    served = start_table(start, [{"name": "x", "datatype": "FP32", "shape": [1], "examples": examples}])
+    assert discover_model(f"http://{served.url}").inputs[0].examples == tuple(examples)
+
+
+def test_only_a_client_with_the_manifest_has_private_examples(start: Start, tmp_path: Path) -> None:
+    inputs = [declare_table("numbers", "FP64", NUMBERS, publicExamples=False)]
+    served = start_table(start, inputs)
+    spec = served.config.model_dump(mode="json", by_alias=True, exclude_defaults=True, include={"members", "outputs"})
+    header = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "digits"}}
+    manifest = tmp_path / "ensemble.yaml"
+    manifest.write_text(json.dumps(header | {"spec": spec | {"inputs": inputs}}))
+    port = int(served.url.rpartition(":")[2])
+
+    assert resolve_server(f"http://{served.url}", port).inputs[0].examples == ("0.5", "1", "1")
+    assert resolve_server(str(manifest), port).inputs[0].examples == ("7001.25", "4711", "0")
 
 
 def test_rows_of_a_python_member_are_not_shown(start: Start) -> None:

@@ -19,6 +19,7 @@ from ensemble_operator.client.load_generator import Load, generate_load, random_
 from ensemble_operator.client.server import ServedModel, TensorMetadata, discover_model, is_ready
 from ensemble_operator.data.files import read_rows
 from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
+from ensemble_operator.local.benchmark import benchmark_server
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
 from support.load_clock import RESPONSES_PER_SECOND, use_response_clock
@@ -315,3 +316,12 @@ def test_pickled_rows_are_never_loaded(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", np.array([{}], object), allow_pickle=True)
     with pytest.raises(DataError, match=r"a\.npy"):
         read_rows(tmp_path / "a.npy")
+
+
+def test_bench_suggests_data_if_synthetic_rows_fail(fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
+    notes: list[str] = []
+    monkeypatch.setattr("ensemble_operator.local.benchmark.note", notes.append)
+    fake.fail_with = (500, b'{"error": "no such customer"}')
+    with pytest.raises(ServerRefusedError, match="no such customer"):
+        benchmark_server(discover_model(fake.url), Load(1, 1, 0.2))
+    assert "--data" in notes[0]

@@ -670,8 +670,9 @@ spec:
                         maxLength: 4096
                         type: string
                     publicExamples:
-                      description: For an input, whether `/openapi.json` and `ensemblectl up` may show its `examples`. By
-                        default they show only categories, and nothing if a member is a Python class or has a tokenizer.
+                      description: For an input, whether clients may see its `examples`. If unset, the model configuration
+                        and the web UI show all of them. `/openapi.json` and `ensemblectl up` then show only categories and
+                        integers, and nothing if a member is a Python class or has a tokenizer.
                       type: boolean
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
@@ -971,8 +972,9 @@ spec:
                         maxLength: 4096
                         type: string
                     publicExamples:
-                      description: For an input, whether `/openapi.json` and `ensemblectl up` may show its `examples`. By
-                        default they show only categories, and nothing if a member is a Python class or has a tokenizer.
+                      description: For an input, whether clients may see its `examples`. If unset, the model configuration
+                        and the web UI show all of them. `/openapi.json` and `ensemblectl up` then show only categories and
+                        integers, and nothing if a member is a Python class or has a tokenizer.
                       type: boolean
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.

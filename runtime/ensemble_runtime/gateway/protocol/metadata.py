@@ -10,6 +10,7 @@ import orjson
 
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import members_per_row
+from ensemble_runtime.config.example_requests import list_configuration_examples
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.spec import keeps_outputs
@@ -65,7 +66,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         "members": ",".join(member.name for member in config.members),
     }
     signature = config.request_signature
-    parameters |= _list_tensor_parameters(signature)
+    parameters |= _list_tensor_parameters(signature, config)
     parameters |= _list_transform_parameters(config)
     if compared_output(config.outputs) is None:
         parameters["disagreement"] = "false"
@@ -87,10 +88,10 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     }
 
 
-def _list_tensor_parameters(signature: ItemSignature) -> dict[str, str]:
+def _list_tensor_parameters(signature: ItemSignature, config: RuntimeConfig) -> dict[str, str]:
     parameters: dict[str, str] = {}
     for spec in signature.inputs:
-        parameters |= _list_input_parameters(spec)
+        parameters |= _list_input_parameters(spec, config)
     parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in signature.outputs if spec.classes}
     for spec in signature.outputs:
         description = spec.model_dump_json(by_alias=True, exclude_defaults=True, exclude={"classes"})
@@ -113,13 +114,13 @@ def _list_transform_parameters(config: RuntimeConfig) -> dict[str, str]:
     return parameters
 
 
-def _list_input_parameters(spec: ItemSpec) -> dict[str, str]:
+def _list_input_parameters(spec: ItemSpec, config: RuntimeConfig) -> dict[str, str]:
     """Return what the protocol's metadata cannot say about an input, each value as JSON."""
     values = {
         "max_length": None if spec.fixed else spec.max_length,
         "max_bytes": spec.itemsize if spec.text and not spec.is_file else None,
         "media_types": spec.media_types,
-        "examples": spec.examples,
+        "examples": list_configuration_examples(spec, config),
         "columns": spec.columns,
         "column_types": spec.column_types,
         "literal_values": spec.literal_values,
