@@ -158,7 +158,7 @@ class BodyReader:
 class BodyBuffer:
     """A body that is parsed as a whole: JSON, an image, or raw bytes. It counts against the memory budget."""
 
-    __slots__ = ("_commas", "_data", "_is_v1", "_json_bytes", "_length", "_query", "_service")
+    __slots__ = ("_commas", "_data", "_freed_bytes", "_is_v1", "_json_bytes", "_length", "_query", "_service")
 
     def __init__(
         self,
@@ -176,6 +176,7 @@ class BodyBuffer:
         self._is_v1 = is_v1
         self._data: bytearray | LargeBodyBuffer = bytearray()
         self._commas = 0
+        self._freed_bytes = 0
 
     def try_append(self, owner: BufferedRequest, data: memoryview | bytes) -> bool:
         """Append `data` if the budget grants its owner the memory.
@@ -265,17 +266,24 @@ class BodyBuffer:
         tensors = body[json_end:]
         if len(tensors) != request.binary_bytes:
             raise _size_mismatch(request, len(tensors))
-        return request, tensors
+        return request, tensors or _NO_BYTES  # even an empty view would keep the body alive
 
-    def release(self, owner: BufferedRequest) -> None:
-        """Free the body, and return its memory to the budget."""
+    def free(self) -> None:
+        """Free the body. Its share of the budget stays reserved, for the values that were parsed from it."""
         # The list holds the only reference, so that the thread below is the one that frees the memory.
         references = [self._data]
         self._data = bytearray()
-        if references[0]:
-            self._service.body_budget.release(owner, len(references[0]))
+        self._freed_bytes += len(references[0])
         if isinstance(references[0], LargeBodyBuffer):  # unmapping tens of MiB is slow
             asyncio.get_running_loop().run_in_executor(None, references.clear)
+
+    def release(self, owner: BufferedRequest) -> None:
+        """Free the body, and return its memory to the budget."""
+        self.free()
+        reserved_bytes = self._freed_bytes
+        self._freed_bytes = 0
+        if reserved_bytes:
+            self._service.body_budget.release(owner, reserved_bytes)
 
     def _append(self, data: memoryview | bytes, size: int) -> None:
         """Append to the body, whose size then is `size`."""

@@ -348,6 +348,9 @@ class InferenceCall:
     def _accept_parsed(self, request: InferRequest, tensors: memoryview) -> None:
         if request.image is None:
             self._service.log_hint(request)
+        if not tensors:
+            assert self._buffer is not None
+            self._buffer.free()
         if self._request_lease(request, tensors):
             self._finish_inputs()
 
@@ -446,6 +449,7 @@ class InferenceCall:
     def _submit(self, request: InferRequest) -> None:
         service = self._service
         if self._buffer is not None:
+            request = self._request = _drop_values(request)
             self._buffer.release(self)
         if service.refresh_version is not None:
             service.refresh_version()
@@ -580,8 +584,11 @@ class InferenceCall:
 
     def _release_body(self) -> None:
         self._reader.close()
-        if self._buffer is not None:
-            self._buffer.release(self)
+        if self._buffer is None:
+            return
+        if self._request is not None:
+            self._request = _drop_values(self._request)
+        self._buffer.release(self)
 
     def _cancel_lease(self) -> None:
         self._pipeline.cancel(self._lease)
@@ -594,6 +601,11 @@ class InferenceCall:
             self._trace.end(status, 0 if self._request is None else self._request.rows, self._error)
         if self._client is not None:
             self._client.end()
+
+
+def _drop_values(request: InferRequest) -> InferRequest:
+    """Return a request without its parsed inputs, which would outlive their share of the memory budget."""
+    return replace(request, arrays=(), parts=(), image=None, packed=())
 
 
 def _to_request_error(error: Exception, action: str) -> RequestError:

@@ -148,7 +148,7 @@ class InferenceService:
             lease: Lease = self.pipeline.lease(request.rows, request.shapes)
             return lease
         except OverloadedError as error:
-            self._overload = error
+            self._overload = error.with_traceback(None)  # its frames hold the request
             return None
         except RequestTooLargeError as error:
             raise bad_request(str(error)) from None

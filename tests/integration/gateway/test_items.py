@@ -8,9 +8,12 @@ import random
 import struct
 import subprocess
 import time
+import weakref
 from base64 import b64decode, b64encode
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +24,10 @@ import tritonclient.http as triton_http
 from tritonclient.utils import InferenceServerException
 
 from ensemble_runtime.dispatch.port import Outcome, TransformWorkerStatus, Verdict
-from ensemble_runtime.gateway.items import encoder
+from ensemble_runtime.gateway.admission import LargeBodyBuffer
+from ensemble_runtime.gateway.items import encoder, parser
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts
-from support.testbed.processes import free_ports
+from support.testbed.processes import free_ports, wait_for
 
 Start = Callable[..., Any]
 V1_PATH = "/v1/models/digits:predict"
@@ -160,6 +164,7 @@ def test_file_response_reports_missing_members_in_a_header(scans: Any, lane: str
 
 def test_files_survive_every_format(scans: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoder, "_BASE64_CHUNK_BYTES", 6)
+    monkeypatch.setattr(parser, "_BASE64_CHUNK_CHARACTERS", 8)
     generator = random.Random(0)
     for _ in range(20):
         files = [generator.randbytes(generator.randint(1, 40)) for _ in range(generator.randint(1, 4))]
@@ -193,6 +198,47 @@ def test_json_holds_more_than_a_mebibyte_of_files(scans: Any, sizes: list[int]) 
 
     assert list(map(b64decode, output["data"])) == expected
     assert [b64decode(result["b64"]) for result in results] == expected
+
+
+@pytest.mark.parametrize("text", ["YQ==YQ==", "YWFhY", [], None])
+def test_invalid_base64_is_rejected_in_any_chunk(scans: Any, monkeypatch: pytest.MonkeyPatch, text: object) -> None:
+    monkeypatch.setattr(parser, "_BASE64_CHUNK_CHARACTERS", 4)
+    response = scans.post_json({"inputs": [{"name": "scan", "datatype": "BYTES", "shape": [1], "data": [text]}]})
+    assert response.status == 400 and "base64" in response.json["error"]
+
+
+@pytest.mark.parametrize("has_capacity", [True, False])
+def test_json_request_keeps_one_copy_of_a_file_and_none_afterwards(
+    scans: Any, monkeypatch: pytest.MonkeyPatch, has_capacity: bool
+) -> None:
+    bodies: list[weakref.ref[Any]] = []
+    files: list[weakref.ref[Any]] = []
+    view_body, decode_files = LargeBodyBuffer.view, parser._decode_base64_files
+
+    def watch_body(buffer: LargeBodyBuffer) -> memoryview:
+        view = view_body(buffer)
+        bodies.append(weakref.ref(view.obj))
+        return view
+
+    def watch_files(*arguments: Any) -> Any:
+        decoded = decode_files(*arguments)
+        files.append(weakref.ref(decoded))
+        return decoded
+
+    monkeypatch.setattr(LargeBodyBuffer, "view", watch_body)
+    monkeypatch.setattr(parser, "_decode_base64_files", watch_files)
+    tensor = {"name": "scan", "datatype": "BYTES", "shape": [1], "data": [b64encode(bytes(4 << 20)).decode()]}
+    parameters = {} if has_capacity else {"timeout": 1_000_000}
+    scans.pipeline.has_capacity = False
+
+    with closing(HTTPConnection(scans.url)) as connection:
+        connection.request("POST", scans.path, json.dumps({"inputs": [tensor], "parameters": parameters}))
+        wait_for(lambda: bool(files) and bodies[-1]() is None, "the body of the queued request to be freed", 10)
+        scans.pipeline.has_capacity = has_capacity
+        response = connection.getresponse()
+        response.read()
+        assert response.status == (200 if has_capacity else 503)
+        wait_for(lambda: files[0]() is None, "the idle connection to free the file", 10)
 
 
 def test_raw_pixels_pass_through(photos: Any) -> None:

@@ -24,6 +24,7 @@ def small_chunks() -> Any:
     """Shrink the chunk size, so that chunk boundaries fall everywhere."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_tensors, "CHUNK_BYTES", 7)
+        patch.setattr(json_pieces, "_SCAN_BYTES", 5)
         yield
 
 
@@ -87,6 +88,7 @@ def parsed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Restore the real chunk size, and record the size of each text that either JSON library parses."""
     sizes: list[int] = []
     monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
+    monkeypatch.setattr(json_pieces, "_SCAN_BYTES", 65_536)
     for library in (json, orjson):
 
         def record_and_parse(text: bytes, parse: Any = library.loads) -> Any:

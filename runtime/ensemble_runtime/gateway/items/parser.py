@@ -28,8 +28,10 @@ from ensemble_runtime.gateway.protocol.parser import (
     parse_shape,
 )
 from ensemble_runtime.gateway.protocol.v1 import BASE64_KEY
-from ensemble_runtime.util.wire_elements import LENGTH_PREFIX, encode_texts
+from ensemble_runtime.util.wire_elements import LENGTH_PREFIX
 
+_BASE64_CHUNK_CHARACTERS = 1 << 16
+"""A multiple of four, so that each chunk can be decoded alone."""
 _MAX_RAW_FILE_BYTES = 2**32 - 1
 """The most that the length prefix of a BYTES element can state."""
 
@@ -204,7 +206,7 @@ def _decode_base64_files(data: object, count: int, path: str) -> NDArray[np.uint
     """Convert JSON values to the wire format of BYTES. Each is a string, alone or in an array or a V1 object."""
     if not isinstance(data, list) or len(data) != count:
         raise bad_request(f"{path}: expected an array of {count} base64 strings, or else the files as binary data")
-    files = []
+    parts = []
     for item, value in enumerate(data):
         text = value
         if isinstance(value, dict):
@@ -212,7 +214,24 @@ def _decode_base64_files(data: object, count: int, path: str) -> NDArray[np.uint
         elif isinstance(value, list) and len(value) == 1:
             text = value[0]
         try:
-            files.append(binascii.a2b_base64(text, strict_mode=True))
-        except (TypeError, ValueError):
+            chunks = _decode_base64(text)
+        except ValueError:
             raise bad_request(f"{path}: item {item}: expected a file as a base64 string") from None
-    return np.frombuffer(encode_texts(files), np.uint8)
+        parts += [LENGTH_PREFIX.pack(sum(map(len, chunks))), *chunks]
+    return np.frombuffer(b"".join(parts), np.uint8)
+
+
+def _decode_base64(text: object) -> list[bytes]:
+    """Return a file in chunks, between which the event loop can take the GIL.
+
+    Raises:
+        ValueError: The value is not a string in base64.
+    """
+    if not isinstance(text, str):
+        raise ValueError("not a string")
+    chunks = []
+    for start in range(0, len(text), _BASE64_CHUNK_CHARACTERS):
+        if start and text[start - 1] == "=":
+            raise ValueError("data after the padding")
+        chunks.append(binascii.a2b_base64(text[start : start + _BASE64_CHUNK_CHARACTERS], strict_mode=True))
+    return chunks

@@ -54,7 +54,7 @@ class ItemService(InferenceService):
             lease: Lease = pipeline.lease(request.rows, shapes, sizes)
             return lease
         except OverloadedError as error:
-            self._overload = error
+            self._overload = error.with_traceback(None)  # its frames hold the request
             return None
         except RequestTooLargeError as error:
             raise RequestError(413, str(error)) from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 MAX_SPLIT_BYTES = 32 << 20
 """The limit on the total size of a request's arrays of records and strings."""
@@ -16,6 +17,8 @@ MAX_SPLIT_VALUES = 1 << 20
 """The limit on the values in those arrays. Each becomes a Python object, so this bounds the memory of parsing."""
 _FIRST_WINDOW_BYTES = 1024
 """The search starts small, because a document may have many short arrays."""
+_SCAN_BYTES = 1 << 18
+"""A window may hold a file in base64, so it is searched in chunks that each take about a millisecond."""
 
 _OTHER, _QUOTE, _COMMA, _OPENING, _CLOSING = range(5)
 _KIND_OF_CHARACTER = {'"': _QUOTE, ",": _COMMA, "[": _OPENING, "{": _OPENING, "]": _CLOSING, "}": _CLOSING}
@@ -71,7 +74,7 @@ class ArraySplitter:
     def _cut_piece(self, start: int, window_bytes: int) -> Piece:
         """Return the elements that fit a window, which grows until it holds one."""
         while True:
-            piece = _find_piece(bytes(self._document[start : start + window_bytes]), start)
+            piece = _find_piece(self._document[start : start + window_bytes], start)
             if piece is not None:
                 return piece
             if window_bytes >= self._max_element_bytes:
@@ -93,22 +96,39 @@ class ArraySplitter:
             )
 
 
-def _find_piece(window: bytes, start: int) -> Piece | None:
-    """Return the whole elements in a window that begins with one, at the document's position `start`.
+def _find_punctuation(window: memoryview, start: int) -> tuple[NDArray[np.intp], NDArray[np.uint8]]:
+    """Return the positions and the kinds of a window's commas, brackets and unescaped quotes.
 
     Raises:
         ValueError: The window has so much punctuation that the search would need hundreds of megabytes.
     """
-    # Without the escapes, quotes alternately open and close a string.
-    unescaped = window.replace(b"\\\\", b"__").replace(b'\\"', b"__")
-    kinds = np.frombuffer(unescaped.translate(_KINDS), np.uint8)
-    if np.count_nonzero(kinds) > MAX_SPLIT_VALUES:
-        raise ValueError(f"the record at byte {start} has too many values; send its tensors in the binary format")
-    positions = np.flatnonzero(kinds != _OTHER)
-    is_in_string = np.logical_xor.accumulate(kinds[positions] == _QUOTE)
-    positions = positions[~is_in_string]
+    positions: list[NDArray[np.intp]] = [np.empty(0, np.intp)]
+    marks: list[NDArray[np.uint8]] = [np.empty(0, np.uint8)]
+    count = 0
+    offset = 0
+    while offset < len(window):
+        # Without the escapes, quotes alternately open and close a string.
+        chunk = bytes(window[offset : offset + _SCAN_BYTES]).replace(b"\\\\", b"__").replace(b'\\"', b"__")
+        if len(chunk) == _SCAN_BYTES:
+            chunk = chunk.removesuffix(b"\\")  # it escapes the start of the next chunk
+        kinds = np.frombuffer(chunk.translate(_KINDS), np.uint8)
+        chunk_positions = np.flatnonzero(kinds != _OTHER)
+        count += len(chunk_positions)
+        if count > MAX_SPLIT_VALUES:
+            raise ValueError(f"the record at byte {start} has too many values; send its tensors in the binary format")
+        positions.append(offset + chunk_positions)
+        marks.append(kinds[chunk_positions])
+        offset += len(chunk)
+    return np.concatenate(positions), np.concatenate(marks)
 
-    marks = kinds[positions]
+
+def _find_piece(window: memoryview, start: int) -> Piece | None:
+    """Return the whole elements in a window that begins with one, at the document's position `start`."""
+    positions, marks = _find_punctuation(window, start)
+    is_in_string = np.logical_xor.accumulate(marks == _QUOTE)
+    positions = positions[~is_in_string]
+    marks = marks[~is_in_string]
+
     is_opening = marks == _OPENING
     is_comma = marks == _COMMA
     depths = np.cumsum(is_opening) - np.cumsum(marks == _CLOSING)
