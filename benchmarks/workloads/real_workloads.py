@@ -111,8 +111,7 @@ def prepare_texts(models: Path, sentences: str | None) -> Workload:
     if sentences:
         texts, classes = zip(*(line.rsplit("\t", 1) for line in Path(sentences).read_text().splitlines()), strict=True)
     else:
-        pages = " ".join(file.read_text() for file in sorted((Path(__file__).parents[2] / "docs").rglob("*.md")))
-        texts, classes = re.findall(r"[A-Z][\w ,'-]{10,300}\.", " ".join(pages.split()))[: 2 * _UNLABELLED_ROWS], None
+        texts, classes = read_own_sentences(2 * _UNLABELLED_ROWS), None
     order = np.random.default_rng(0).permutation(len(texts))
     rows, labels = np.array(texts)[order], np.array(classes, np.int64)[order] if classes else None
     training_rows = min(_FITTED_ROWS, len(rows) // 3)
@@ -123,6 +122,17 @@ def prepare_texts(models: Path, sentences: str | None) -> Workload:
     # The members agree far more often on their training rows, which would mislead `optimize`.
     held_out = slice(training_rows, None)
     return Workload("texts", ("--text",), rows[held_out], None if labels is None else labels[held_out], 16, 1)
+
+
+def read_own_sentences(count: int) -> list[str]:
+    """Return sentences of the manual, and then of the pages in the repository's root. The manual alone has too few."""
+    root = Path(__file__).parents[2]
+    files = [*sorted((root / "docs").rglob("*.md")), *sorted(root.glob("*.md"))]
+    pages = " ".join(file.read_text() for file in files)
+    sentences = re.findall(r"[A-Z][\w ,'-]{10,300}\.", " ".join(pages.split()))
+    if len(sentences) < count:
+        raise SystemExit(f"the documentation has {len(sentences)} sentences, expected {count}; set TEXTS")
+    return sentences[:count]
 
 
 def fit_heads(texts: list[str], folder: Path) -> list[Path]:
