@@ -7,8 +7,10 @@ from enum import StrEnum
 from functools import cached_property, lru_cache
 from typing import Annotated, Any, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
+from pydantic import VERSION, AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
+
+from ensemble_runtime.versions.pins import parse_release
 
 MAX_DIMENSIONS = 8
 MAX_MEMBERS = 256
@@ -47,10 +49,27 @@ def format_path(path: tuple[str | int, ...]) -> str:
     return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path).removeprefix(".")
 
 
+_CAN_DEFER_BUILD = parse_release(VERSION) >= (2, 14)
+"""Whether pydantic builds a deferred model safely: from any thread, and also when it serializes an `Any` value."""
+
+
 class Schema(BaseModel):
     """The base of all documents: immutable, camelCase when serialised, and rejecting unknown fields."""
 
-    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
+    model_config = ConfigDict(
+        alias_generator=to_camel,
+        populate_by_name=True,
+        extra="forbid",
+        frozen=True,
+        defer_build=_CAN_DEFER_BUILD,  # a command uses few of the models that it imports
+    )
+
+
+def build_deferred_schemas(base: type[Schema] = Schema) -> None:
+    """Build the validators and serializers of all imported models now, instead of on their first use."""
+    for model in base.__subclasses__():
+        model.model_rebuild(raise_errors=False)  # a model with an unresolved forward reference stays deferred
+        build_deferred_schemas(model)
 
 
 def optional(description: str, **constraints: Any) -> Any:
