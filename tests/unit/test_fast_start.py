@@ -1,4 +1,4 @@
-"""Work that a start skips: probes that an earlier start has passed."""
+"""Work that a start skips: probes that an earlier start has passed, and imports that it does not need."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.members import validation
-from ensemble_runtime.members.loader import list_needless_modules
+from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.shm.rings import SharedText
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE, ArtifactCache
 
@@ -129,3 +129,13 @@ assert "torch" not in sys.modules
 assert None not in sys.modules.values()
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(("allow_pickle", "needs_skops"), [([True], False), ([False], True), ([True, False], True)])
+def test_skops_is_preloaded_unless_all_estimators_are_pickles(allow_pickle: list[bool], needs_skops: bool) -> None:
+    sources = [ModelSource(uri="file:///m", format="SKLearn", allow_pickle=each) for each in allow_pickle]
+
+    modules = preload_modules(Member(name="m", model=source) for source in sources)
+
+    assert ("skops.io" in modules) is needs_skops
+    assert "sklearn.ensemble" in modules

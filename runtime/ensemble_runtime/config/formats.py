@@ -84,6 +84,7 @@ def _describe_tabular(extra: str, suffixes: tuple[str, ...], magic: bytes, *modu
     return FormatInfo(suffixes, extra, preload=(*modules, *own), magic=magic, is_tabular=True)
 
 
+_SKOPS = "skops.io"
 _TORCH = FormatInfo(
     extra="torch",
     image="full",
@@ -133,7 +134,7 @@ _BUILT_IN: dict[str, FormatInfo] = {
             "sklearn",
             (".skops", ".joblib"),
             rb"(?s)\x80[\x02-\x05].{0,16}(sklearn|xgboost|lightgbm|catboost)\.",
-            *("skops.io", "pandas"),
+            *(_SKOPS, "sklearn.compose", "sklearn.ensemble", "sklearn.pipeline", "pandas"),
         ),
         may_contain_pickle=True,
         imports_modules=True,
@@ -152,6 +153,14 @@ def format_info(name: str) -> FormatInfo:
     A plug-in that registers no `FormatInfo`, or is not installed here, gets the defaults and its name as the suffix.
     """
     return _BUILT_IN.get(name) or _plugin_info(name)
+
+
+def list_format_modules(name: str, *, is_pickled: bool = False) -> tuple[str, ...]:
+    """Return the modules to import before a file is loaded. A pickle needs no skops, which imports all estimators."""
+    modules = format_info(name).preload
+    if name == ModelFormat.SKLEARN and is_pickled:
+        return tuple(module for module in modules if module != _SKOPS)
+    return modules
 
 
 @cache

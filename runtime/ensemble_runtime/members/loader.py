@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -31,7 +31,7 @@ from ensemble_runtime.config import (
     Predictions,
     TensorSpec,
 )
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.formats import format_info, list_format_modules
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES
 from ensemble_runtime.engines.guard import unwrap_engine
@@ -82,12 +82,17 @@ _Result = TypeVar("_Result")
 
 def preload_modules(members: Iterable[Member]) -> tuple[str, ...]:
     """Return the modules that a fork server should import so that its children share them when they load members."""
-    return format_modules({source.format for member in members for source in member.sources})
+    sources = [source for member in members for source in member.sources]
+    formats = {source.format for source in sources}
+    formats_without_pickle = {source.format for source in sources if not source.allow_pickle}
+    return format_modules(formats, pickled=formats - formats_without_pickle)
 
 
-def format_modules(formats: Iterable[str]) -> tuple[str, ...]:
-    """Return the modules that loading files in these formats imports."""
-    modules = [module for name in sorted(formats) for module in format_info(name).preload]
+def format_modules(formats: Iterable[str], pickled: Collection[str] = ()) -> tuple[str, ...]:
+    """Return the modules that loading files in these formats imports. All files in a `pickled` format are pickles."""
+    modules: list[str] = []
+    for name in sorted(formats):
+        modules += list_format_modules(name, is_pickled=name in pickled)
     return tuple(dict.fromkeys([*modules, "numpy.random"]))  # for synthetic inputs
 
 

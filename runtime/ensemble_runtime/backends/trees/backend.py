@@ -26,7 +26,7 @@ from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.backends.trees.modules import import_from
 from ensemble_runtime.backends.trees.probing import describe_columns, probe_columns, run_columns
 from ensemble_runtime.config import ColumnType, Datatype, Device, Member, ModelSource, TensorSpec
-from ensemble_runtime.config.formats import format_info, has_magic
+from ensemble_runtime.config.formats import has_magic, list_format_modules
 from ensemble_runtime.config.model_description import (
     ColumnSignature,
     FeatureUse,
@@ -168,7 +168,7 @@ class TabularBackend(ModelBackend):
                 "not a skops file, and a pickled model can run code when it is loaded; save it with `skops.io.dump`, "
                 f"or if you trust it, {'set `model.allowPickle: true`' if source else 'pass --allow-pickle'}"
             )
-        for module in format_info(self.name).preload:
+        for module in list_format_modules(self.name, is_pickled=is_pickled):
             try:
                 import_library(module)
             except OSError as error:
