@@ -335,13 +335,13 @@ def _only_model(base: str) -> str:
 
 
 def _get(base: str, path: str, *, own: bool = False) -> tuple[int, bytes]:
-    context = ssl._create_unverified_context() if own else None  # noqa: S323  # the server is our own child process
     parts, headers = urlsplit(base), auth_headers()
-    connection = (
-        HTTPSConnection(parts.netloc, timeout=_TIMEOUT_SECONDS, context=context)
-        if parts.scheme == "https"
-        else HTTPConnection(parts.netloc, timeout=_TIMEOUT_SECONDS)
-    )
+    connection: HTTPConnection
+    if parts.scheme == "https":
+        context = ssl._create_unverified_context() if own else None  # noqa: S323  # the server is our own child process
+        connection = HTTPSConnection(parts.netloc, timeout=_TIMEOUT_SECONDS, context=context)
+    else:
+        connection = HTTPConnection(parts.netloc, timeout=_TIMEOUT_SECONDS)
     try:
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
