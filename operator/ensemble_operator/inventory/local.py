@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import cache
 
 from ensemble_operator.api.ensemble import SimulatedDevices
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.commands.table import DEVICES
 from ensemble_runtime.config import DeviceKind
+
+_core_count: int | None = None
+"""The usable cores, as of the last discovery of single-core devices."""
 
 
 def discover_local_devices(
@@ -24,18 +26,23 @@ def discover_local_devices(
     Raises:
         RuntimeCommandError: Device discovery failed.
     """
+    global _core_count
     (found,) = run_runtime_command(DEVICES, None, "--cores-per-device", str(cores_per_device), tell=tell)
+    if cores_per_device == 1:
+        _core_count = sum(device.kind is DeviceKind.CPU for device in found)
     return tuple(Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local") for d in found)
 
 
-@cache
 def count_local_cores() -> int:
-    """Return the number of usable cores. It is cached, because each discovery starts a process.
+    """Return the number of usable cores. It reuses an earlier discovery, because each one starts a process.
 
     Raises:
         RuntimeCommandError: Device discovery failed.
     """
-    return sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
+    if _core_count is None:
+        discover_local_devices(1)
+    assert _core_count is not None
+    return _core_count
 
 
 def merge_cpu_devices(devices: Sequence[Device], size: int) -> tuple[Device, ...]:
