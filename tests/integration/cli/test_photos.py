@@ -23,7 +23,6 @@ import psutil
 import pytest
 import torch
 import yaml
-from monai.inferers import sliding_window_inference
 from PIL import Image
 from typer.testing import CliRunner
 
@@ -166,6 +165,8 @@ def test_lines_and_oversized_photos_take_little_memory(server: Server) -> None:
 
 
 def test_served_windows_and_flips_match_monai(tmp_path: Path) -> None:
+    from monai.inferers import sliding_window_inference  # at collection, every worker would spend seconds on it
+
     window = (6, 8, 8)
     files = [write_model(tmp_path / f"m{gain}.onnx", VOLUME_NET, gain) for gain in (1, 2)]
     spec = {

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from monai.inferers import SliceInferer, sliding_window_inference
 from scipy.ndimage import gaussian_filter
 
 from ensemble_runtime.config.transforms.windows import Blending, WindowConvention
@@ -41,6 +40,8 @@ def build_logits_chain(window: tuple[int, ...], **options: Any) -> Chain:
 @pytest.mark.parametrize("dimensions", [2, 3])
 @pytest.mark.parametrize("seed", range(20))
 def test_random_shapes_match_monai(dimensions: int, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    from monai.inferers import sliding_window_inference  # at collection, every worker would spend seconds on it
+
     monkeypatch.setattr(window_grid, "_SLAB_ELEMENTS", 200)
     random = np.random.default_rng([dimensions, seed])
     window = tuple(random.integers(2, 14, dimensions).tolist())
@@ -56,6 +57,8 @@ def test_random_shapes_match_monai(dimensions: int, seed: int, monkeypatch: pyte
 
 
 def test_slices_match_monai() -> None:
+    from monai.inferers import SliceInferer
+
     volume = np.random.default_rng(0).normal(size=(2, 3, 19, 5)).astype(np.float32)
     actual = build_logits_chain((8, 6), slices=True).run({"image": volume}, predict_logits)["logits"]
     inferer = SliceInferer(roi_size=(8, 6), overlap=0.25, mode="gaussian")
@@ -64,6 +67,8 @@ def test_slices_match_monai() -> None:
 
 @pytest.mark.parametrize("rule", ["Mean", "GeometricMean"])
 def test_labels_follow_the_blended_probabilities_in_any_order(rule: str) -> None:
+    from monai.inferers import sliding_window_inference
+
     image = np.random.default_rng(0).normal(size=(2, 21, 30)).astype(np.float32)
     inputs = [declare_image(2, 8, 8, datatype="FP32")]
     chain = build_chain({"SlidingWindows": {"overlap": 0.5}}, inputs, declare_mask(3, 8, 8), rule=rule)
