@@ -12,6 +12,7 @@ import typer
 from ensemble_operator.cli import kubectl, main
 from ensemble_runtime.__main__ import _build_parser
 from support.doc_examples import CHECKED_IN, PAGES, ROOT, TUTORIALS, Command, mentioned, typed
+from support.installations import list_requirements
 
 NOT_RUN = {
     "docker": "needs a Docker daemon; tests/cluster/machines builds and runs the images of the same files",
@@ -102,3 +103,11 @@ def test_suggested_extras_exist() -> None:
         extras.update(re.findall(r"""suggest_extras\(['"]([\w-]+)""", source.read_text()))
     assert len(extras) > 5
     assert extras <= PROJECT["optional-dependencies"].keys()
+
+
+def test_installation_in_the_readme_can_verify_a_table() -> None:
+    """`verify` reads the README's CSV file with pandas, which ONNX members do not need otherwise."""
+    readme = (ROOT / "README.md").read_text()
+    (extras,) = re.findall(r"pip install '\.\[([^]]+)\]'\n(?:ensemblectl .*\n)*?ensemblectl verify ", readme)
+
+    assert "pandas" in {requirement.name for requirement in list_requirements(extras.split(","))}
