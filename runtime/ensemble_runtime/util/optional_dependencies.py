@@ -15,7 +15,7 @@ from ensemble_runtime.util.installation import suggest_extras
 EXTRAS = {
     "autogluon": ("autogluon",),
     "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
-    "data": ("pyarrow",),
+    "data": ("pandas", "pyarrow"),
     "oci": ("oras",),
     "operator": ("kopf",),
     "grpc": ("google", "grpc", "grpc_reflection"),
