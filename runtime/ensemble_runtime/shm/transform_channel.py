@@ -1,7 +1,7 @@
 """The messages between a gateway and one of its transform workers, and their encoding on a Unix stream socket.
 
 A **task** is one item, or many items of a request if the transforms are batched. The gateway owns the rows of the
-arena, and the worker writes and reads them only where it is told to::
+arena, and the worker writes and reads only those that a message names::
 
     gateway   Start           Fill            Merge
     worker           Offer           Filled           Merged   Finished
