@@ -95,7 +95,7 @@ def test_model_larger_than_gpu_is_measured_planned_and_served(
     gpu.limit(size)
     small, core = devices[0].model_copy(update={"memory_bytes": size}), devices[1]
     monkeypatch.setattr(report, "bind", lambda _: "")
-    monkeypatch.setattr(report, "_free_bytes", lambda _: size)
+    monkeypatch.setattr(report, "read_free_bytes", lambda _: size)
     loadable = member_of(recurrent_models, tmp_path, wanted)
     request = PartitionRequest(member=loadable[0], batch_sizes=(ROWS,), inputs=loadable[2], devices=(small, core))
     (record,) = report_partitions(request, tmp_path)
