@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Iterator
 
+import psutil
 import pytest
 
 from support.testbed.kwok import Kwok, gpu_node
@@ -40,6 +41,12 @@ def says(operator: Operator, word: str) -> bool:
 
 def uids(space: Space) -> set[str]:
     return {pod["metadata"]["uid"] for pod in space.pods()}
+
+
+def find_planning_process(operator: Operator) -> psutil.Process:
+    children = psutil.Process(operator.program.pid).children()
+    (process,) = (child for child in children if "--multiprocessing-fork" in child.cmdline())
+    return process
 
 
 def test_a_second_operator_waits_and_takes_over_when_the_first_is_gone(
@@ -80,11 +87,13 @@ def test_standby_of_the_same_installation_is_no_conflict_and_takes_over(
             time.sleep(36)  # another installation would be reported by now
             assert not space.condition("digits", "Contested")[0]
             assert standby.healthy() and [o.metrics()["ensembles_operator_leader"] for o in (leader, standby)] == [1, 0]
+            planning_process = find_planning_process(standby)
 
             leader.program.kill(signal.SIGTERM)
             space.apply("digits", {"a": 1.0}, replicas=2)
             space.wait("digits", "UpToDate", seconds=14)  # less than the Lease's duration
             assert uids(space) > before
+            assert find_planning_process(standby) == planning_process
             space.clear()
             standby.program.kill(signal.SIGTERM)
 
@@ -122,3 +131,20 @@ def test_cluster_operator_yields_namespace_to_namespaced_one(space: Space, monke
         space.profiles("a")
         space.wait("digits", "UpToDate")
         space.clear()
+
+
+def test_standby_that_is_stopped_ends_its_planning_process(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    space.profiles("a")
+    with called("active", space, monkeypatch, installation="ops/ens") as leader:
+        space.apply("digits", {"a": 1.0})
+        space.wait("digits", "UpToDate")
+        with called("waiting", space, monkeypatch, installation="ops/ens") as standby:
+            wait_for(lambda: says(standby, "standing by"), "the second one waits")
+            planning_process = find_planning_process(standby)
+
+            psutil.Process(standby.program.pid).terminate()
+            wait_for(lambda: not standby.program.running(), "the standby has exited")
+
+            assert not planning_process.is_running()
+        space.clear()
+        leader.program.kill(signal.SIGTERM)

@@ -86,6 +86,8 @@ async def run(settings: Settings) -> None:
     ):
         logger.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
         namespaces = await retry_until_available(partial(_find_namespaces, kube, settings))
+        # Importing the planner is the longest step of a failover, so a standby does that while it waits for the Lease.
+        worker.start()
         elections, renewals = await _become_leader(kube, settings, namespaces, heartbeat)
         metrics.leader.set(1)
         sources = await retry_until_available(partial(discover_resources, kube, settings, namespaces))
@@ -94,7 +96,6 @@ async def run(settings: Settings) -> None:
         on_event = partial(_handle_event, cache, reconciler, metrics)
         restart_watches_on_error(reconciler.relist, scopes, on_event)
         try:
-            worker.start()
             await _run_until_first_exit(
                 kopf.operator(
                     registry=build_registry(sources, on_event),
