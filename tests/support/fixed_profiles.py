@@ -31,14 +31,15 @@ def add_fixed_profiles(manifest: Path) -> None:
     manifest.write_text(yaml.safe_dump_all(documents))
 
 
-def pin_plan(manifest: Path) -> Path:
+def pin_plan(manifest: Path, batch_size: int = 1) -> Path:
     """Write a copy of a manifest for which `up` neither profiles nor autotunes, and return its path.
 
-    The copy runs the reference models with a batch size of 1.
+    The copy runs the reference models with `batch_size`. A test that sends many rows needs a large batch size, because
+    one call for each row can exceed the request timeout on a busy CPU.
     """
     ensemble = yaml.safe_load(manifest.read_text())
     for member in ensemble["spec"]["members"]:
-        member["batchSizes"] = [1]
+        member["batchSizes"] = [batch_size]
         member["engines"] = {"disable": ["*"]}
     pinned = manifest.with_stem("pinned")
     pinned.write_text(yaml.safe_dump(ensemble))

@@ -155,7 +155,7 @@ def test_logged_records_of_a_stack_are_evaluated(tmp_path: Path) -> None:
     rows = pd.read_csv(workspace.trained / "rows.csv")
     expected = json.loads((workspace.trained / "expected.json").read_text())["models"][model]
 
-    with workspace.serve(pin_plan(tmp_path / "ensemble.yaml")) as url:
+    with workspace.serve(pin_plan(tmp_path / "ensemble.yaml", batch_size=32)) as url:
         records = json.loads(rows.to_json(orient="records", double_precision=15))
         path = f"/v1/models/{manifest['metadata']['name']}:predict"
         response = requests.post(url + path, json={"instances": records}, timeout=60)
@@ -176,7 +176,8 @@ def test_logged_records_of_a_stack_are_evaluated(tmp_path: Path) -> None:
     # Another model of the predictor stands for a retrained one.
     (tmp_path / "ensemble.yaml").rename(tmp_path / "serving.yaml")
     workspace.init("--model", "LightGBM_BAG_L1", "--name", "retrained", "--no-verify")
-    arguments = ["evaluate", pin_plan(tmp_path / "ensemble.yaml"), "--log", "log", "--baseline", "serving.yaml"]
+    pinned = pin_plan(tmp_path / "ensemble.yaml", batch_size=32)
+    arguments = ["evaluate", pinned, "--log", "log", "--baseline", "serving.yaml"]
     report = json.loads(workspace.run("ensemblectl", *arguments, "-o", "json").stdout)
     retrained = json.loads((workspace.trained / "expected.json").read_text())["models"]["LightGBM_BAG_L1"]
     agreement = np.mean(np.equal(retrained["prediction"], expected["prediction"]))
