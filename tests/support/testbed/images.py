@@ -149,11 +149,22 @@ def _hash_sources(image: Image) -> str:
     rules = (REPOSITORY / ".dockerignore").read_text()
     base = image.arguments.get("BASE", BASE)
     digest = hashlib.sha256(repr((image, _identity(base), rules)).encode())
-    for root in (REPOSITORY / rule[1:] for rule in rules.splitlines() if rule.startswith("!")):
-        for path in sorted([root, *root.rglob("*")]):
-            if path.is_file() and path.suffix != ".pyc" and path.parent.suffix != ".egg-info":
-                digest.update(repr((str(path.relative_to(REPOSITORY)), path.read_bytes())).encode())
+    for path in list_sources(REPOSITORY, rules):
+        digest.update(repr((str(path), (REPOSITORY / path).read_bytes())).encode())
     return digest.hexdigest()
+
+
+def list_sources(checkout: Path, rules: str) -> list[Path]:
+    """Return the files that the rules of a .dockerignore admit, relative to the checkout."""
+    roots = [checkout / rule.removeprefix("!") for rule in rules.splitlines() if rule.startswith("!")]
+    paths = [path for root in roots for path in sorted([root, *root.rglob("*")])]
+    files = [path.relative_to(checkout) for path in paths if path.is_file()]
+    return [file for file in files if not _is_generated(file)]
+
+
+def _is_generated(file: Path) -> bool:
+    # `__pycache__` holds the compiled tree kernel as well as bytecode.
+    return any(folder.name == "__pycache__" or folder.suffix == ".egg-info" for folder in file.parents)
 
 
 def _to_file_name(image: str) -> str:
