@@ -61,6 +61,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_written_cascade_agrees_on_unseen_rows_and_outputs_are_reused(folder: Path) -> None:
     shutil.copy(folder / "full.yaml", folder / "m.yaml")
     probabilities = np.load(folder / "probabilities.npy")
