@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import time
 import urllib.request
@@ -23,6 +24,14 @@ def run(*command: object, **options: Any) -> subprocess.CompletedProcess[str]:
     finished = subprocess.run([str(word) for word in command], capture_output=True, text=True, **options)
     assert finished.returncode == 0, finished.stdout + finished.stderr
     return finished
+
+
+def restore_sigint() -> None:
+    """Let a child react to Ctrl-C as in a terminal; pass this as `preexec_fn`.
+
+    A script's background jobs ignore SIGINT, and so does every process that they start.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 @contextmanager

@@ -38,7 +38,7 @@ from ensemble_operator.planner import given_plan
 from ensemble_runtime.errors import EnsembleError
 from support.fixed_profiles import pin_plan
 from support.load_clock import use_response_clock
-from support.main_job import read_json
+from support.main_job import read_json, restore_sigint
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
 
@@ -162,8 +162,7 @@ def up(environment: dict[str, str]) -> Up:
             stderr=subprocess.PIPE,
             text=True,
             env=environment,
-            # as in a terminal: a shell's background jobs, and what they start, ignore SIGINT
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
+            preexec_fn=restore_sigint,
         )
         try:
             assert process.stderr is not None

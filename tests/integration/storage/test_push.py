@@ -28,7 +28,7 @@ from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.sources import resolve_source
 from ensemble_runtime.util.filesystems import StorageError
 from support import stores
-from support.main_job import run
+from support.main_job import restore_sigint, run
 from support.sources import docker_config, run_init, sha256, write_classifier
 from support.stores import RunningStore
 from support.testbed.processes import free_ports
@@ -273,7 +273,9 @@ def test_large_file_survives_signals_and_needs_no_more_memory(destination: str) 
 
     os.truncate("a.onnx", 2**30)
     for number, code in ((signal.SIGINT, 130), (signal.SIGKILL, -signal.SIGKILL)):
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, preexec_fn=restore_sigint
+        ) as process:
             assert any(line.startswith("uploading") for line in process.stderr)
             process.send_signal(number)
             stdout, stderr = process.communicate()
