@@ -199,6 +199,10 @@ bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their lib
 bench-tree-engines: $(DEV_READY) ## CPU time per row of each tree engine, at three batch sizes
 	OPENBLAS_NUM_THREADS=1 $(BIN)/python -m benchmarks.workloads.tree_engines $(ARGS)
 
+.PHONY: bench-commands
+bench-commands: $(DEV_READY) ## CPU time of init, verify and export at HEAD, compared with another commit: [BASE=5f9acb54]
+	$(BIN)/python -m benchmarks.workloads.commands $(ARGS)
+
 bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor, compared with AutoGluon itself and mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.autogluon_serving $(ARGS)
 
