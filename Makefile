@@ -125,8 +125,8 @@ format: $(DEV_READY) ## Format the code and sort the imports
 	$(BIN)/ruff format $(CODE)
 
 crds: $(DEV_READY) ## Generate crds/ and the chart's copy from the manifest's models
-	$(BIN)/python -m ensemble_operator.cli.crd_files
-	$(BIN)/python -m ensemble_operator.cli.crd_files charts/ensembles/files/crds
+	$(BIN)/python -m ensemble_operator.crd_files
+	$(BIN)/python -m ensemble_operator.crd_files charts/ensembles/files/crds
 
 reference: crds ## Generate the CRDs and the reference pages
 	$(BIN)/python tools/reference.py
@@ -155,7 +155,7 @@ lock: $(DEV_READY) ## Update the lock files of the images, tests and demo in req
 	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-full.lock
 	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-cuda12.lock
 	for variant in onnx full cuda12; do \
-	  grep -oE '^[a-z][^ ]+' requirements/runtime-$$variant.lock >operator/ensemble_operator/publishing/images/data/$$variant.txt; \
+	  grep -oE '^[a-z][^ ]+' requirements/runtime-$$variant.lock >operator/ensemblectl/push/images/data/$$variant.txt; \
 	done
 	$(LOCK_HERE) --extra dev -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
-from ensemble_operator.cli.output import show_messages_on_stderr
+from ensemblectl.cli.output import show_messages_on_stderr
 from support.tiers import MARKED_FOLDERS
 
 # Examples have no deadline, because timings belong in benchmarks. CI draws the same examples in every run.

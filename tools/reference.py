@@ -15,13 +15,13 @@ import typer
 import yaml
 from pydantic.alias_generators import to_camel
 
-from ensemble_operator import errors as command_errors
 from ensemble_operator.api.crd import crds
-from ensemble_operator.cli import kubectl
-from ensemble_operator.cli.main import app
 from ensemble_operator.controller import settings
 from ensemble_runtime import errors
 from ensemble_runtime.config.features import EXCLUSIONS, FEATURES
+from ensemblectl import errors as command_errors
+from ensemblectl.cli import kubectl
+from ensemblectl.cli.main import app
 
 ROOT = Path(__file__).parents[1]
 VALUES = ROOT / "charts" / "ensembles" / "values.yaml"
@@ -253,7 +253,7 @@ def _render_cli() -> Iterator[str]:
     plugin: Any = typer.main.get_command(kubectl.app)
     yield "# CLI reference"
     yield (
-        "This page is generated from the `--help` texts in `operator/ensemble_operator/cli`. Results go to stdout;\n"
+        "This page is generated from the `--help` texts in `operator/ensemblectl/cli`. Results go to stdout;\n"
         "progress and messages go to stderr. The kubectl plugin offers the commands "
         f"{', '.join(f'`{name}`' for name in plugin.commands)}\nas `kubectl ensemble`. "
         "[The runtime](../runtime.md) has a command of its own."

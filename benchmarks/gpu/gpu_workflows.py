@@ -36,7 +36,7 @@ HEADER = ("workflow", "rows/s", "engines", "rows/s without engines", "ratio")
 MEMBERS, ROWS, CONNECTIONS, POSITIONS = 3, 8, 32, 128
 STARTUP_TIMEOUT = 300.0
 """Seconds for profiling and startup."""
-_CLI = ("-m", "ensemble_operator.cli.main")
+_CLI = ("-m", "ensemblectl")
 
 
 class TextClassifier(nn.Module):

@@ -11,10 +11,10 @@ from tempfile import TemporaryDirectory
 import yaml
 
 from benchmarks.harness.models import CLASSES
-from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
+from ensemblectl.local.planning import prepare_planning
 
 
 @contextmanager

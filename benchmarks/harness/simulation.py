@@ -17,11 +17,11 @@ from benchmarks.harness.load import Target
 from benchmarks.harness.servers import ask
 from benchmarks.harness.serving import PATIENCE
 from ensemble_operator.api.ensemble import API_VERSION
-from ensemble_operator.data.sample import SampleFile
-from ensemble_operator.local.planning import prepare_planning
-from ensemble_operator.local.serving import local_runtime_config
 from ensemble_operator.planner import Plan, make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
+from ensemblectl.data.sample import SampleFile
+from ensemblectl.local.planning import prepare_planning
+from ensemblectl.local.serving import local_runtime_config
 
 Document = dict[str, Any]
 NAME = "simulated"

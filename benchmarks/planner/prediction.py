@@ -24,10 +24,10 @@ from ensemble_operator.planner.model.instance import build_instance
 from ensemble_operator.planner.model.score import score_matrix
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.commands.profiling import PairsRequest, ProfileRequest
 from ensemble_runtime.commands.table import INTERFERENCE, PROFILE
 from ensemble_runtime.config import Cell, Device, DeviceKind, Hosting, Member, RuntimeConfig, Schema, Serving
+from ensemblectl.host.client import run_runtime_command
 
 WIDTHS = (8, 12, 18, 26, 36)
 SIZES = (1, 2, 4, 8, 16)

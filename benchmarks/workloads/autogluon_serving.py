@@ -45,7 +45,7 @@ CHECKED_RECORDS = 100
 WARM = 1.0
 """Seconds of load before a measurement. One batch of the predictor takes a large part of that."""
 JSON = {"Content-Type": "application/json"}
-CLI = ["-m", "ensemble_operator.cli.main"]
+CLI = ["-m", "ensemblectl"]
 
 
 def provide_folder(recipe: str) -> Path:
@@ -64,8 +64,8 @@ def provide_manifest(recipe: str) -> Path:
     """Return the unedited manifest of `init`. It is written again if the importer has changed."""
     folder = provide_folder(recipe)
     root = Path(__file__).parents[2]
-    package = root / "runtime/ensemble_runtime/integrations/autogluon"
-    sources = [*package.glob("conversion/*.py"), root / "operator/ensemble_operator/integrations/autogluon/importer.py"]
+    package = root / "operator/ensemblectl/integrations/autogluon"
+    sources = [*package.glob("conversion/*.py"), root / "operator/ensemblectl/integrations/autogluon/importer.py"]
     importer = b"".join(file.read_bytes() for file in sorted(sources))
     manifest = folder / f"import-{hashlib.sha256(importer).hexdigest()[:10]}" / "ensemble.yaml"
     if not manifest.exists():

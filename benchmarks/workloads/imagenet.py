@@ -20,9 +20,9 @@ from benchmarks.harness.load import Target
 from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.serving import runtime
 from benchmarks.harness.simulation import NAME, declare_member, declare_profile, measure_request_rate, plan_simulated
-from ensemble_operator.data.sample import SampleFile
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import RuntimeConfig
+from ensemblectl.data.sample import SampleFile
 
 GPU = "simulated-rtx-3090"
 GPUS = 4

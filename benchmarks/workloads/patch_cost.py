@@ -29,7 +29,7 @@ from benchmarks.harness.common import Effort, Report, main, progress, verdict
 from benchmarks.harness.load import Target
 from benchmarks.harness.servers import Server, ask, export_commit, free_port
 from benchmarks.harness.serving import processor_seconds
-from ensemble_operator.integrations.nnunet.importer import declare_serving
+from ensemblectl.integrations.nnunet.importer import declare_serving
 
 BASE = os.environ.get("BASE", "a490328a")
 HERE = Path(__file__).parents[2]

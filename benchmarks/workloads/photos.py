@@ -34,7 +34,7 @@ from benchmarks.harness.serving import PATIENCE, processor_seconds
 from ensemble_operator.api.ensemble import API_VERSION
 
 BASE = os.environ.get("BASE", "d3649ced")
-CLI = ("-m", "ensemble_operator.cli.main")
+CLI = ("-m", "ensemblectl")
 GPU = "simulated-gpu"
 MEMBERS = ("a", "b", "c")
 BATCH_SIZES = (1, 2, 4, 8, 16)

@@ -18,7 +18,7 @@ from benchmarks.harness.common import progress
 from benchmarks.harness.load import Target, infer
 from benchmarks.workloads.real_engines import SIDE
 
-CLI = ("-m", "ensemble_operator.cli.main")
+CLI = ("-m", "ensemblectl")
 IMAGE_MODELS = ("timm/resnet18.a1_in1k", "microsoft/resnet-50", "google/vit-base-patch16-224")
 TEXT_CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 TEXT_ENCODERS = ("sentence-transformers/all-MiniLM-L6-v2", "intfloat/e5-small-v2")

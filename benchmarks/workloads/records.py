@@ -28,7 +28,7 @@ from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port
 from benchmarks.workloads import records_models as models
 
-CLI = ("-m", "ensemble_operator.cli.main")
+CLI = ("-m", "ensemblectl")
 WARM_SECONDS = 0.5
 CHECKED_REQUESTS = 4
 CHECKED_RECORDS = 50

@@ -36,7 +36,7 @@ FUSION_ENGINES = ("trees.fusion.shared", "trees.fusion.numba")
 
 def load_group(library: str, paths: Sequence[Path]) -> FusionGroup:
     """Load the folds with their library, and with the inputs and outputs that `init` writes."""
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "init", paths[0], "--name", "folds"]
+    command = [sys.executable, "-m", "ensemblectl", "init", paths[0], "--name", "folds"]
     spec = yaml.safe_load(subprocess.run(command, capture_output=True, check=True).stdout)["spec"]
     inputs = tuple(map(TensorSpec.model_validate, spec["inputs"]))
     outputs = tuple(map(TensorSpec.model_validate, spec["outputs"]))

@@ -24,8 +24,6 @@ from benchmarks.harness.peer import install_mosec
 from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port
 from benchmarks.harness.serving import runtime
-from ensemble_operator.data.sample import SampleFile
-from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.backends.base import default_cpu_device, signature_specs
@@ -35,6 +33,8 @@ from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.registry import optimize_model
 from ensemble_runtime.engines.trees.nodes import flatten_forest
 from ensemble_runtime.engines.trees.onnx import convert_to_onnx
+from ensemblectl.data.sample import SampleFile
+from ensemblectl.local.planning import prepare_planning
 
 FOLDS, TREES, LEAVES, DEPTH, FEATURES, TRAINING_ROWS = 5, 500, 63, 6, 50, 5000
 ROWS, CONNECTIONS, WARM = 256, 8, 0.5
@@ -124,7 +124,7 @@ def serve_with_mosec(
 def serve_ensemble(paths: Sequence[Path]) -> Iterator[tuple[str, float]]:
     """Serve the manifest that `init` writes, profiled on the request; yield its URL and the predicted rows/s."""
     manifest = paths[0].with_name("ensemble.yaml")
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "init", *paths, "--name", "folds"]
+    command = [sys.executable, "-m", "ensemblectl", "init", *paths, "--name", "folds"]
     manifest.write_bytes(subprocess.run(command, cwd=manifest.parent, capture_output=True, check=True).stdout)
     np.save(sample := manifest.with_name("rows.npy"), REQUEST)
     prepared = prepare_planning(manifest, [], data=SampleFile(sample))

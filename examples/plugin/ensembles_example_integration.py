@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ensemble_operator.plugins import (
+from ensemblectl.plugins import (
     ImportedEnsemble,
     Importer,
     ImportRequest,

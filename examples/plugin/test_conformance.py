@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from ensemble_operator.plugins import check_integration
 from ensemble_runtime.plugins import check_backend, check_engine, check_rule
+from ensemblectl.plugins import check_integration
 
 
 @pytest.fixture

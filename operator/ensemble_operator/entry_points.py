@@ -1,20 +1,11 @@
-"""Console-script entry points. Each names the extra to install if a dependency is missing."""
+"""The operator's console script, and the released paths of the toolkit's scripts."""
 
 from __future__ import annotations
 
 from ensemble_runtime.util.optional_dependencies import run_main
-from ensemble_runtime.util.trust import trust_private_authorities
+from ensemblectl.__main__ import ensemblectl, kubectl_ensemble
 
-
-def ensemblectl() -> None:
-    """Run `ensemblectl`."""
-    trust_private_authorities()  # scoring pods run this command
-    run_main("ensemble_operator.cli.main", "ensemblectl")
-
-
-def kubectl_ensemble() -> None:
-    """Run `kubectl ensemble`."""
-    run_main("ensemble_operator.cli.kubectl", "kubectl ensemble")
+__all__ = ["ensemble_operator", "ensemblectl", "kubectl_ensemble"]
 
 
 def ensemble_operator() -> None:

@@ -12,7 +12,6 @@ from ensemble_runtime.commands import profiling
 from ensemble_runtime.commands.base import Report
 from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
 from ensemble_runtime.config import Member
-from ensemble_runtime.config.model_description import DescriptionRequest, ResolvedModel
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.devices import discovery
 from ensemble_runtime.util import termination_message as report
@@ -138,25 +137,10 @@ def check_members(request: profiling.CheckRequest, cache: Path) -> Iterator[prof
 
 def find_lengths(request: profiling.DeviceRequest, cache: Path) -> Iterator[profiling.MemberLengths]:
     """Measure the members' lengths on the device that the request's slot stands for."""
-    from ensemble_runtime.tools.lengths import measure_lengths
+    from ensemble_runtime.profiling.lengths import measure_lengths
 
     (device,) = discovery.resolve_slots((request.device,))
     return measure_lengths(request.model_copy(update={"device": device}), cache)
-
-
-def describe_models(request: DescriptionRequest, cache: Path) -> Iterator[Report]:
-    """Yield the description of each file, without the fields that are unknown."""
-    from ensemble_runtime.tools.describe import describe
-
-    for described in describe(request, cache):
-        yield described.model_dump(mode="json", by_alias=True, exclude_none=True)
-
-
-def resolve_sources(sources: list[str], cache: Path) -> Iterator[list[ResolvedModel]]:
-    """Yield the models of each source."""
-    from ensemble_runtime.tools.sources import resolve_source
-
-    return (resolve_source(source, cache) for source in sources)
 
 
 def list_devices(cores_per_device: int) -> list[Report]:

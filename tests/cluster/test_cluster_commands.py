@@ -33,7 +33,7 @@ def look(space: Space) -> Run:
 
 def looking(kubeconfig: Path) -> Run:
     def run(*arguments: str, module: str = "main") -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", f"ensemble_operator.cli.{module}", *arguments]
+        command = [sys.executable, "-m", f"ensemblectl.cli.{module}", *arguments]
         environment = {**os.environ, "KUBECONFIG": str(kubeconfig), "COLUMNS": "250"}
         return subprocess.run(command, capture_output=True, text=True, env=environment, timeout=100)
 
@@ -154,7 +154,7 @@ def test_explain_shows_plan_only_ensemble(space: Space, look: Run) -> None:
 
 def test_kubectl_finds_the_plugin(space: Space, tmp_path: Path) -> None:
     plugin = tmp_path / "kubectl-ensemble"
-    plugin.write_text(f'#!/bin/sh\nexec {sys.executable} -m ensemble_operator.cli.kubectl "$@"\n')
+    plugin.write_text(f'#!/bin/sh\nexec {sys.executable} -m ensemblectl.cli.kubectl "$@"\n')
     plugin.chmod(plugin.stat().st_mode | stat.S_IXUSR)
     environment = {
         **os.environ,

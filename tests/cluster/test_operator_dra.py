@@ -152,7 +152,7 @@ def test_scoring_job_claims_its_gpus(space: Space, tmp_path: Path, monkeypatch: 
     manifest = tmp_path / "ensemble.yaml"
     manifest.write_text(yaml.safe_dump(ensemble("offline", space.namespace)))
     monkeypatch.setenv("KUBECONFIG", str(space.plane.kubeconfig()))
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "score", manifest, "--cluster", "--image=runtime"]
+    command = [sys.executable, "-m", "ensemblectl", "score", manifest, "--cluster", "--image=runtime"]
     command += ["--data=s3://bucket/rows", "--out=s3://bucket/scores", "--gpus=2"]
     with subprocess.Popen(command) as process:
         try:

@@ -78,7 +78,7 @@ def installation(
 
 
 def run_upgrade(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "upgrade", *arguments]
+    command = [sys.executable, "-m", "ensemblectl", "upgrade", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 

@@ -35,7 +35,7 @@ def start(space: Space, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     kubectl("create", "role", "user", "--verb=get,list,create,delete", "--resource=jobs,pods,events,modelprofiles")
     kubectl("create", "rolebinding", "user", "--role=user", f"--serviceaccount={space.namespace}:user")
     monkeypatch.setenv("KUBECONFIG", str(space.plane.kubeconfig(token)))
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "score", manifest, "--cluster", "--image=runtime"]
+    command = [sys.executable, "-m", "ensemblectl", "score", manifest, "--cluster", "--image=runtime"]
     command += ["--data=s3://bucket/rows", "--out=s3://bucket/scores", "--gpus=1"]
     with ExitStack() as stack:
 

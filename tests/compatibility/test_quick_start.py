@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import typer
 
-from ensemble_operator.cli.main import app
+from ensemblectl.cli.main import app
 from support.installations import PROJECT, PYTHON_VERSIONS, Installation, install_project
 from support.main_job import serve
 

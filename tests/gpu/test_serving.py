@@ -145,7 +145,7 @@ def lookup(path: Path, device: Device) -> dict[str, Any]:
 def test_partition_command_reports_gpu_and_cpu_plan(case: Callable[..., Any], gpu: Device) -> None:
     _, path, inputs, _ = case(hidden=256, layers=4, steps=32)
     shape = ",".join(map(str, (1, *inputs[0].shape)))
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "partition", str(path), "--devices", "gpu,cpu"]
+    command = [sys.executable, "-m", "ensemblectl", "partition", str(path), "--devices", "gpu,cpu"]
     done = subprocess.run(
         [*command, "--shape", f"x={shape}", "-o", "json"], capture_output=True, text=True, timeout=290
     )

@@ -28,7 +28,7 @@ def models(folder: Path) -> Path:
     run = run_script("train.py", folder, "--out", str(models))
     assert run.returncode == 0, run.stderr
     with (models / "ensemble.yaml").open("w") as manifest:
-        command = [sys.executable, "-m", "ensemble_operator.cli.main", "init", models, "--name", "digits"]
+        command = [sys.executable, "-m", "ensemblectl", "init", models, "--name", "digits"]
         subprocess.run([*command, "--rule", "softvote"], stdout=manifest, check=True, timeout=300)
     return models
 

@@ -13,7 +13,7 @@ import pytest
 from autogluon.features.generators import AutoMLPipelineFeatureGenerator, IdentityFeatureGenerator
 
 from ensemble_runtime.integrations.autogluon import fast_features
-from ensemble_runtime.integrations.autogluon.conversion.columns import build_inputs, describe_columns
+from ensemble_runtime.integrations.autogluon.columns import build_inputs, describe_columns
 from ensemble_runtime.integrations.autogluon.fast_features import FastFeatures, UnsupportedError
 from ensemble_runtime.integrations.autogluon.features import FeatureGenerator
 from ensemble_runtime.integrations.autogluon.transform import select_generator

@@ -13,16 +13,16 @@ import torch
 from typer.testing import CliRunner
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring import export as export_command
-from ensemble_operator.authoring import generate as init_command
-from ensemble_operator.cli.main import app
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.commands.table import EXPORT
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.tools import export as exporter
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.cli.main import app
+from ensemblectl.describe.models import describe
+from ensemblectl.export import models as exporter
+from ensemblectl.export import run as export_command
+from ensemblectl.export.commands import EXPORT
+from ensemblectl.init import generate as init_command
 
 
 @pytest.fixture(autouse=True)

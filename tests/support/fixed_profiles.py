@@ -8,8 +8,8 @@ from typing import Any
 
 import yaml
 
-from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.transforms import get_transform_key
+from ensemblectl.manifest_file import read_manifest
 
 
 def add_fixed_profiles(manifest: Path) -> None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ensemble_operator.client import load_generator
+from ensemblectl.client import load_generator
 
 RESPONSES_PER_SECOND = 64
 

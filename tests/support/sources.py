@@ -18,8 +18,8 @@ import onnx
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.authoring.evidence import Hints
-from ensemble_operator.authoring.generate import generate_manifest
+from ensemblectl.init.evidence import Hints
+from ensemblectl.init.generate import generate_manifest
 
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 Reply = tuple[int, Mapping[str, str], bytes]

@@ -33,7 +33,7 @@ MODULES = (
     "ensemble_runtime.config",
     "ensemble_runtime.errors",
     "ensemble_operator.api",
-    "ensemble_operator.inference",
+    "ensemblectl.inference",
     "ensemble_operator.profiles.profile",
     "ensemble_operator.inventory.device",
 )
@@ -64,7 +64,7 @@ def surface() -> Iterator[Line]:
         yield from _module(importlib.import_module(name))
     yield from _exports(importlib.import_module(PLANNER))
     yield from _exports(importlib.import_module(PLUGINS))
-    yield from _exports(importlib.import_module("ensemble_operator.plugins"))
+    yield from _exports(importlib.import_module("ensemblectl.plugins"))
 
 
 def import_promise(kind: str, name: str) -> dict[str, Any] | None:
@@ -82,8 +82,8 @@ def import_promise(kind: str, name: str) -> dict[str, Any] | None:
 
 
 def _commands() -> Iterator[Line]:
-    from ensemble_operator.cli import kubectl, main
     from ensemble_runtime.__main__ import _build_parser
+    from ensemblectl.cli import kubectl, main
 
     for program, app in (("ensemblectl", main.app), ("kubectl-ensemble", kubectl.app)):
         yield from _click(program, typer.main.get_command(app))
@@ -122,11 +122,11 @@ def _argparse(name: str, parser: argparse.ArgumentParser) -> Iterator[Line]:
 
 def _documents() -> Iterator[Line]:
     from ensemble_operator.api.crd import crds
-    from ensemble_operator.local.measured_plans import _StoredPlans
-    from ensemble_operator.profiles.store import _StoredProfile
     from ensemble_runtime.commands.model_files import FetchRequest
     from ensemble_runtime.commands.profiling import PairsRequest, PartitionRequest, ProfileRequest
     from ensemble_runtime.config import RuntimeConfig
+    from ensemblectl.local.measured_plans import _StoredPlans
+    from ensemblectl.local.profile_store import _StoredProfile
 
     for crd in crds().values():
         kind, version = crd["spec"]["names"]["kind"], crd["spec"]["versions"][0]
@@ -279,9 +279,9 @@ def _chart() -> Iterator[Line]:
 
 
 def _settings() -> Iterator[Line]:
-    from ensemble_operator import errors as command_errors
     from ensemble_operator.controller.settings import PREFIX, Settings, SettingsError
     from ensemble_runtime import errors
+    from ensemblectl import errors as command_errors
 
     for name, field in Settings.model_fields.items():
         default = {} if field.default is PydanticUndefined else {"default": field.default}

@@ -18,7 +18,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import FixedThresholdClassifier
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
+from ensemblectl.cli.main import app
 from support.vision import make_photo
 
 CLASSES = ["gold", "iron", "tin"]

@@ -13,8 +13,8 @@ from types import ModuleType
 
 import pytest
 
-from ensemble_operator.cli.main import main
 from ensemble_operator.planner import Problem
+from ensemblectl.cli.main import main
 
 
 @pytest.fixture(scope="session")

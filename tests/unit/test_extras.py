@@ -13,12 +13,12 @@ import onnxruntime
 import pytest
 from onnx import TensorProto, helper
 
-from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.backends.onnx import session
 from ensemble_runtime.commands.table import DEVICES
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import EXTRAS
+from ensemblectl.host.client import run_runtime_command
 
 ROOT = Path(__file__).parents[2]
 MODULES = {
@@ -106,7 +106,7 @@ def test_every_package_of_these_extras_is_known() -> None:
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("module", ["ensemble_operator.cli.main", "ensemble_operator.controller", "ensemble_runtime"])
+@pytest.mark.parametrize("module", ["ensemblectl.cli.main", "ensemble_operator.controller", "ensemble_runtime"])
 def test_each_command_prints_version(module: str) -> None:
     command = [sys.executable, "-m", module, "--version"]
     assert subprocess.run(command, capture_output=True, text=True, timeout=60).stdout == f"{version('ensemblectl')}\n"

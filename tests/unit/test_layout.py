@@ -58,7 +58,7 @@ def test_commit_hook_checks_subject_length(tmp_path: Path, message: str, passes:
 
 @pytest.mark.lengthy
 def test_only_the_commands_and_the_controller_print() -> None:
-    package = ROOT / "operator/ensemble_operator"
+    package = ROOT / "operator"
     printing = set()
     for path in package.rglob("*.py"):
         names = {
@@ -67,18 +67,18 @@ def test_only_the_commands_and_the_controller_print() -> None:
             if isinstance(node, ast.Name | ast.Attribute)
         }
         if names & {"print", "sys.stdout", "sys.stderr"}:
-            printing.add(path.relative_to(package).parts[0])
+            printing.add(path.relative_to(package).parts[1])
     assert "cli" in printing
-    assert printing <= {"cli", "controller", "entry_points.py"}
+    assert printing <= {"cli", "controller", "host"}
 
 
 @pytest.mark.lengthy
 def test_library_shows_only_warnings_and_imports_no_command() -> None:
     script = (
-        "import sys, ensemble_operator.inference\n"
-        "from ensemble_operator.messages import note, warn\n"
+        "import sys, ensemblectl.inference\n"
+        "from ensemblectl.messages import note, warn\n"
         "note('a note'); warn('a warning')\n"
-        "print({'typer', 'ensemble_operator.cli'} & set(sys.modules))"
+        "print({'typer', 'ensemblectl.cli'} & set(sys.modules))"
     )
     run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
     assert (run.stdout, run.stderr) == ("set()\n", "a warning\n")

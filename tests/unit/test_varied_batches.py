@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.data.sample import SampleFile, read_sample
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import get_key
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.errors import DataError, ModelInvalidError
 from ensemble_runtime.profiling import batches
+from ensemblectl.data.sample import SampleFile, read_sample
+from ensemblectl.local.profile_store import ProfileStore
 
 NUMBERS = {"datatype": "FP32", "shape": [2]}
 TEXT = {"datatype": "BYTES", "shape": [1], "maxBytes": 200}

@@ -9,7 +9,6 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
-from ensemble_operator.messages import format_number
 from ensemble_operator.planner import Plan, Problem, TransformStage
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
@@ -26,6 +25,7 @@ from ensemble_runtime.config.transforms.spec import (
     keeps_outputs,
 )
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.util.formatting import format_number
 
 _REQUEST_SECONDS = 0.0005
 """The CPU time that the gateway and a worker spend on a request, besides the transforms and its bytes."""

@@ -1,1 +1,1 @@
-"""The subcommands of `ensemble-runtime`, with their requests and results. The operator imports this package too."""
+"""The subcommands of `ensemble-runtime`, with their requests and results."""

@@ -1,4 +1,4 @@
-"""The built-in subcommands. Integrations and plug-ins add theirs to the entry-point group `ensembles.commands`."""
+"""The built-in subcommands. The toolkit and plug-ins add theirs to the entry-point group `ensembles.commands`."""
 
 from __future__ import annotations
 
@@ -7,15 +7,12 @@ from pathlib import Path
 from types import NoneType
 from typing import Any
 
-from ensemble_runtime.commands import evaluation, profiling
+from ensemble_runtime.commands import profiling
 from ensemble_runtime.commands.base import CACHE, Command, Option, Report
 from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
-from ensemble_runtime.commands.library_check import LibraryCheckRequest, MemberCheck
-from ensemble_runtime.commands.model_files import ExportedModel, ExportRequest, FetchedFile, FetchProgress, FetchRequest
-from ensemble_runtime.commands.unpacking import UnpackedEnsemble, UnpackRequest
+from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
-from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
 from ensemble_runtime.util.registry import Registry
@@ -69,22 +66,6 @@ UPLOAD = Command(
     "upload", "keep moving prediction logs to an object store", "ensemble_runtime.storage.upload:upload_until_stopped",
     NoneType, NoneType, (Option("spool", metavar="DIRECTORY", type=Path), Option("uri", metavar="URI")),
 )
-DESCRIBE = Command(
-    "describe", "describe the inputs and outputs of model files", "ensemble_runtime.handlers:describe_models",
-    DescriptionRequest, DescribedModel, (CACHE,),
-)
-RESOLVE = Command(
-    "resolve", "find the models in buckets and registries", "ensemble_runtime.handlers:resolve_sources",
-    NoneType, list[ResolvedModel], (Option("sources", metavar="SOURCE", nargs="+"), CACHE),
-)
-UNPACK = Command(
-    "unpack", "write a saved ensemble's members to files", "ensemble_runtime.tools.unpacking:unpack_ensemble",
-    UnpackRequest, UnpackedEnsemble,
-)
-EXPORT = Command(
-    "export", "export a model to ONNX", "ensemble_runtime.tools.export:export",
-    ExportRequest, ExportedModel,
-)
 PROFILE = Command(
     "profile", "profile members on devices", "ensemble_runtime.handlers:profile_members",
     profiling.ProfileRequest, Report, _POD_OPTIONS, forks=True,
@@ -109,32 +90,16 @@ PARTITION = Command(
     "partition", "partition a model over two devices", "ensemble_runtime.handlers:partition_member",
     profiling.PartitionRequest, Report, _POD_OPTIONS, forks=True, emits=True,
 )
-EVALUATE = Command(
-    "evaluate", "evaluate members individually and combined", "ensemble_runtime.evaluation.evaluator:evaluate",
-    evaluation.EvaluationRequest, Report,
-)
-OPTIMIZE = Command(
-    "optimize", "find the cheapest configuration", "ensemble_runtime.evaluation.optimizer:optimize",
-    evaluation.OptimizationRequest, Report, (CACHE,), forks=True, emits=True,
-)
-RECALL = Command(
-    "recall", "write the outputs that `optimize` has stored", "ensemble_runtime.evaluation.recall:recall_outputs",
-    evaluation.RecallRequest, Report, (CACHE,), forks=True, emits=True,
-)
-VERIFY = Command(
-    "verify", "compare served outputs with the libraries'", "ensemble_runtime.verification.check:check_members",
-    LibraryCheckRequest, MemberCheck, (CACHE,),
-)
 SPLIT = Command(
     "split", "write the rows that transforms make of items", "ensemble_runtime.transforms.sampling:write_rows",
     SplitRequest, SplitRows, (CACHE,),
 )
 DOCTOR = Command(
-    "doctor", "check this machine", "ensemble_runtime.tools.doctor:check_machine",
+    "doctor", "check this machine", "ensemble_runtime.profiling.doctor:check_machine",
     NoneType, Finding, (_SHARED_BYTES,),
 )
 PROBE = Command(
-    "probe", "check that a framework can compute on a GPU", "ensemble_runtime.tools.doctor:probe_gpu",
+    "probe", "check that a framework can compute on a GPU", "ensemble_runtime.profiling.doctor:probe_gpu",
     NoneType, Finding, (Option("framework", choices=FRAMEWORKS), Option("uuid", metavar="UUID")),
 )
 ENGINES: Command[profiling.EngineCheckRequest, Finding | profiling.StartedCheck] = Command(

@@ -1,1 +1,1 @@
-"""The comparison of outputs with their references. The operator shares this package."""
+"""The comparison of outputs with their references."""

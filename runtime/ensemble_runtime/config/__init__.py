@@ -121,12 +121,23 @@ without_rules = check_inputs
 
 # Released module path -> the module that has its names now.
 MOVED_MODULES = {
-    f"{__name__}.autogluon": "ensemble_runtime.integrations.autogluon.commands",
+    f"{__name__}.autogluon": "ensemblectl.integrations.autogluon.commands",
     f"{__name__}.item_split": "ensemble_runtime.commands.item_split",
-    f"{__name__}.library_check": "ensemble_runtime.commands.library_check",
+    f"{__name__}.library_check": "ensemblectl.verify.commands",
     f"{__name__}.nnunet": "ensemble_runtime.integrations.nnunet.schema",
     f"{__name__}.transforms.autogluon": "ensemble_runtime.integrations.autogluon.options",
     f"{__name__}.transforms.nnunet": "ensemble_runtime.integrations.nnunet.options",
-    f"{__name__}.unpacking": "ensemble_runtime.commands.unpacking",
+    f"{__name__}.unpacking": "ensemblectl.describe.commands",
 }
-sys.meta_path.append(module_aliases.AliasImporter(MOVED_MODULES, lambda name: vars(import_module(MOVED_MODULES[name]))))
+_SPLIT_MODULES = {f"{__name__}.nnunet": "ensemblectl.integrations.nnunet.commands"}
+"""Released module path -> the module that has the rest of its names."""
+
+
+def _load_moved_names(module: str) -> dict[str, object]:
+    names = vars(import_module(MOVED_MODULES[module]))
+    if module in _SPLIT_MODULES:
+        return vars(import_module(_SPLIT_MODULES[module])) | names
+    return names
+
+
+sys.meta_path.append(module_aliases.AliasImporter(MOVED_MODULES, _load_moved_names))

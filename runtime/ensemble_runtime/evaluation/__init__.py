@@ -1,1 +1,1 @@
-"""Offline evaluation of members and ensembles on held-out data."""
+"""Metrics, and the agreement of two results. Rollout analysis and the toolkit share them."""

@@ -1,1 +1,1 @@
-"""Columns, their types and categories, and CSV. The operator shares this package."""
+"""Columns, their types and categories, and CSV."""

@@ -1,1 +1,1 @@
-"""Images and boxes. The operator shares this package."""
+"""Images and boxes."""

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 import yaml
 
-from ensemble_operator.publishing.images.needs import read_image_versions
+from ensemblectl.push.images.needs import read_image_versions
 from support.built_images import PIPELINE, PREDICTOR, Project
 from support.main_job import Workspace, run
 from support.stores import RunningStore, run_registry

@@ -50,7 +50,7 @@ def test_job_scores_every_row_once_although_a_pod_is_killed(
         return next((pod for pod in pods if pod["status"]["phase"] == "Running"), None)
 
     index, out = "batch.kubernetes.io/job-completion-index", volume / "scores"
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "score", manifest, "--id=id", "-o", "json"]
+    command = [sys.executable, "-m", "ensemblectl", "score", manifest, "--id=id", "-o", "json"]
     command += [f"--data=pvc://{room}/*.parquet", f"--out=pvc://{room}/scores"]
     command += ["--cluster", "--parallelism=3", "--cores=1", "--memory-mib=1536"]
     environment = os.environ | {"KUBECONFIG": str(plane.kubeconfig())}

@@ -27,9 +27,9 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.main import app
-from ensemble_operator.inference import Ensemble
-from ensemble_operator.local.serving import find_free_port
+from ensemblectl import Ensemble
+from ensemblectl.cli.main import app
+from ensemblectl.local.serving import find_free_port
 from support.vision import SCORES, declare_image, declare_png_size, encode_photo, make_photo
 
 HEADER = {"apiVersion": "ensembles.dev/v1alpha1", "metadata": {"name": "photos"}}
@@ -124,7 +124,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     folder = tmp_path_factory.mktemp("photos")
     manifest = write_manifest(folder / "ensemble.yaml", {"InferenceEnsemble": spec, "ModelProfile": profile})
     port = find_free_port("127.0.0.1")
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "up", manifest, "--port", str(port)]
+    command = [sys.executable, "-m", "ensemblectl", "up", manifest, "--port", str(port)]
     with subprocess.Popen(command) as process:
         try:
             served = Server(f"http://127.0.0.1:{port}", psutil.Process(process.pid))

@@ -20,11 +20,11 @@ import yaml
 from PIL import Image
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
-from ensemble_operator.inference import Ensemble
-from ensemble_operator.local.serving import find_free_port
 from ensemble_runtime.compare.samples import read_samples, write_samples
 from ensemble_runtime.errors import EnsembleError
+from ensemblectl import Ensemble
+from ensemblectl.cli.main import app
+from ensemblectl.local.serving import find_free_port
 from support.vision import declare_image, declare_mask
 
 BAD_ROWS = 3
@@ -229,7 +229,7 @@ def serve(manifest: Path, *options: str, ready: str = "--data-binary @") -> Iter
             assert process.poll() is None and time.monotonic() < deadline, log.read_text()
             time.sleep(0.05)
 
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "up", str(manifest), "--port", port, *options]
+    command = [sys.executable, "-m", "ensemblectl", "up", str(manifest), "--port", port, *options]
     with log.open("w") as stream, subprocess.Popen(command, stdout=stream, stderr=stream) as process:
         try:
             expect(ready)

@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.tools.export.job import ExportJob
+from ensemblectl.export.job import ExportJob
 
 NETS = """
 import torch

@@ -11,11 +11,11 @@ import torch
 from safetensors.torch import save_file
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.config import Datatype, Member, ModelSource, TensorSpec
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.loader import load_member
+from ensemblectl.cli.main import app
 
 WEIGHTS = {"weight": torch.ones(3, 4)}
 

@@ -9,8 +9,8 @@ import pytest
 from fastapi.openapi.models import OpenAPI
 from prometheus_client.parser import text_string_to_metric_families
 
-from ensemble_operator.client.load_generator import Load, generate_load
-from ensemble_operator.client.server import discover_model
+from ensemblectl.client.load_generator import Load, generate_load
+from ensemblectl.client.server import discover_model
 from support.load_clock import use_response_clock
 
 INFER = {"inputs": [{"name": "x", "shape": [2, 4], "datatype": "FP32", "data": [0] * 8}]}

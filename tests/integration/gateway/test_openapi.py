@@ -14,8 +14,8 @@ from fastapi.openapi.models import OpenAPI
 from jsonschema import Draft202012Validator
 from PIL import Image
 
-from ensemble_operator.client.server import discover_model, resolve_server
 from ensemble_runtime.config.example_requests import build_v1_example
+from ensemblectl.client.server import discover_model, resolve_server
 
 Start = Callable[..., Any]
 V1 = "/v1/models/digits:predict"

@@ -18,9 +18,9 @@ import requests
 import tritonclient.grpc
 import tritonclient.http
 
-from ensemble_operator.client.inference import predict
-from ensemble_operator.client.load_generator import Load, generate_load
-from ensemble_operator.client.server import discover_model
+from ensemblectl.client.inference import predict
+from ensemblectl.client.load_generator import Load, generate_load
+from ensemblectl.client.server import discover_model
 from support.load_clock import use_response_clock
 from support.testbed.processes import Program, free_ports, wait_for
 

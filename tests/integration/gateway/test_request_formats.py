@@ -16,11 +16,11 @@ import tritonclient.grpc
 from PIL import Image
 from tritonclient.utils import InferenceServerException, np_to_triton_dtype, serialize_byte_tensor
 
-from ensemble_operator.choices import PixelRange
-from ensemble_operator.client.server import discover_model
-from ensemble_operator.data.images import list_images
 from ensemble_runtime.vision.image_formats import FORMAT_NAMES, IMAGE_FORMATS
 from ensemble_runtime.vision.images import ImageLayout
+from ensemblectl.choices import PixelRange
+from ensemblectl.client.server import discover_model
+from ensemblectl.data.images import list_images
 
 Start = Callable[..., Any]
 V1 = "/v1/models/digits:predict"

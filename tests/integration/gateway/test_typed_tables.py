@@ -18,10 +18,10 @@ import tritonclient.grpc
 from tritonclient.utils import InferenceServerException, np_to_triton_dtype, serialize_byte_tensor
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
-from ensemble_operator.client.load_generator import Load, generate_load
-from ensemble_operator.client.server import discover_model
-from ensemble_operator.inference import Ensemble
+from ensemblectl import Ensemble
+from ensemblectl.cli.main import app
+from ensemblectl.client.load_generator import Load, generate_load
+from ensemblectl.client.server import discover_model
 from support.browser import Browser
 from support.load_clock import use_response_clock
 from support.testbed.processes import free_ports

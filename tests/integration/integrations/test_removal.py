@@ -17,14 +17,14 @@ from support.fixed_profiles import pin_plan
 
 ROOT = Path(__file__).parents[3]
 INTEGRATIONS = ("autogluon", "huggingface", "nnunet", "ultralytics")
-ENSEMBLECTL = ("-m", "ensemble_operator.cli.main")
+ENSEMBLECTL = ("-m", "ensemblectl")
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A reduced copy of the project, which hides the installed one if it comes first on Python's path."""
     folder = tmp_path_factory.mktemp("site")
-    for package in (ROOT / "operator/ensemble_operator", ROOT / "runtime/ensemble_runtime"):
+    for package in (ROOT / "operator/ensemblectl", ROOT / "runtime/ensemble_runtime"):
         shutil.copytree(package, folder / package.name, ignore=shutil.ignore_patterns(*INTEGRATIONS, "*.pyc.*"))
 
     installed = distribution("ensemblectl")
@@ -44,7 +44,7 @@ def run_python(site: Path, folder: Path, *arguments: object, exit_code: int = 0)
     return done
 
 
-@pytest.mark.parametrize("package", ["ensemble_operator", "ensemble_runtime"])
+@pytest.mark.parametrize("package", ["ensemblectl", "ensemble_runtime"])
 @pytest.mark.parametrize("name", INTEGRATIONS)
 def test_package_is_gone(site: Path, tmp_path: Path, package: str, name: str) -> None:
     module = f"{package}.integrations.{name}"

@@ -25,7 +25,7 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.files import Header, write_file
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.plugins import FormatInfo, check_backend
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
 from support.trees import make_table, save, train
 
 WEIGHTS = np.arange(12, dtype=np.float32).reshape(4, 3)

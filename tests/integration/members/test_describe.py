@@ -9,7 +9,7 @@ from torch import nn
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import DescriptionRequest
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
 
 
 class Reader(nn.Module):

@@ -22,16 +22,16 @@ from sklearn.svm import SVC, LinearSVC
 from torch import nn
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.evidence import require_runnable
-from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
-from ensemble_operator.authoring.signature import infer_signature
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
+from ensemblectl.init.evidence import require_runnable
+from ensemblectl.init.manifest import MemberEntry, render_manifest
+from ensemblectl.init.signature import infer_signature
 from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 
 IRIS = load_iris()

@@ -18,7 +18,7 @@ from ensemble_runtime.config import Datatype, Member, ModelSource
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
 
 SCALE = """
 class Scale:

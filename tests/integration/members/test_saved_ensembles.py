@@ -21,14 +21,14 @@ from sklearn import ensemble, linear_model, pipeline, preprocessing, svm, tree
 from threadpoolctl import threadpool_limits
 from typer.testing import CliRunner
 
-from ensemble_operator.authoring.importers import unpacking
-from ensemble_operator.authoring.importers.scikit_learn import is_saved_ensemble
-from ensemble_operator.cli.main import app
-from ensemble_operator.inference import Ensemble
-from ensemble_operator.profiles.store import get_default_root
-from ensemble_runtime.commands.unpacking import UnpackRequest
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.tools.unpacking import unpack_ensemble
+from ensemblectl import Ensemble
+from ensemblectl.cli.main import app
+from ensemblectl.describe.commands import UnpackRequest
+from ensemblectl.describe.unpacking import unpack_ensemble
+from ensemblectl.init.importers import unpacking
+from ensemblectl.init.importers.scikit_learn import is_saved_ensemble
+from ensemblectl.local.profile_store import get_default_root
 from support.fixed_profiles import add_fixed_profiles
 from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 from support.tables import init_table

@@ -27,7 +27,7 @@ from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
 
 Loaded = Callable[..., Model]
 FILMS = ["a great film", "lovely and great", "an awful film", "awful and sad"]

@@ -22,7 +22,7 @@ from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.fusion import fuse_members
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
 from support.language_models import write_repository, write_tokenizer
 
 Behind = Callable[..., Model]

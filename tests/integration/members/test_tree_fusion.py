@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.backends.trees import xgboost
 from ensemble_runtime.backends.trees.features import FeatureTable
@@ -25,6 +24,7 @@ from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.preprocess import ColumnsModel
 from ensemble_runtime.shm.rings import SharedText
 from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
+from ensemblectl.host.client import run_runtime_command
 from support.trees import make_inputs, make_table, predict, save, train
 
 MERGED, SHARED = "trees.fusion.numba", "trees.fusion.shared"

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 from tritonclient.utils import InferenceServerException
 
-from ensemble_operator.client.server import cascade_counts, discover_model
+from ensemblectl.client.server import cascade_counts, discover_model
 from support.suspension import HOUR_MS, suspended
 
 MEMBERS, COLUMNS, CLASSES = 5, 6, 4

@@ -21,10 +21,6 @@ import yaml
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble
-from ensemble_operator.evaluation.optimization import OptimizeOptions, optimize_ensemble
-from ensemble_operator.manifest_file import read_manifest
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.features import (
     CASCADE,
@@ -40,6 +36,10 @@ from ensemble_runtime.config.features import (
     Feature,
     find_exclusion,
 )
+from ensemblectl.data.inputs import DataOptions
+from ensemblectl.evaluate.ensemble import EvaluateOptions, evaluate_ensemble
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
 
 Array = NDArray[Any]
 Features = set[Feature]

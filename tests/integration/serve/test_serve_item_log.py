@@ -157,7 +157,7 @@ def evaluate(folder: Path, spec: Row, labels: Mapping[tuple[str, int], int], *op
     (folder / "ensemble.yaml").write_text(yaml.safe_dump(json.loads(json.dumps(manifest | {"spec": spec}))))
     lines = [f"{request},{row},{label}" for (request, row), label in labels.items()]
     (folder / "labels.csv").write_text("\n".join(["id,row,label", *reversed(lines)]))
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "evaluate", "ensemble.yaml", "-o", "json"]
+    command = [sys.executable, "-m", "ensemblectl", "evaluate", "ensemble.yaml", "-o", "json"]
     command += ["--log", "log", "--labels", "labels.csv", *map(str, options)]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -274,7 +274,7 @@ def test_up_profiles_plans_and_serves_on_gpu(ensemble: Any, tmp_path: Path, monk
         "spec": spec | {"devices": {"kinds": ["GPU"]}},
     }
     (tmp_path / "ensemble.yaml").write_text(json.dumps(manifest))
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "up", str(tmp_path / "ensemble.yaml")]
+    command = [sys.executable, "-m", "ensemblectl", "up", str(tmp_path / "ensemble.yaml")]
     command += ["--port", str(free_ports(1)[0])]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as up:
         assert up.stdout is not None

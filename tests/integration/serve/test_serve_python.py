@@ -86,7 +86,7 @@ def test_steps_of_one_file_do_not_share_rows(serve, config, weights, tmp_path: P
 @pytest.mark.extended
 def test_init_needs_opt_in_and_plan_profiles_printing_member(weights, tmp_path: Path) -> None:
     def ensemblectl(*arguments: object) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "ensemble_operator.cli.main", *map(str, arguments)]
+        command = [sys.executable, "-m", "ensemblectl", *map(str, arguments)]
         environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path), "COLUMNS": "200"}
         return subprocess.run(command, capture_output=True, text=True, env=environment, cwd=tmp_path, timeout=200)
 

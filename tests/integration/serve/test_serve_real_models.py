@@ -66,7 +66,7 @@ def test_real_model_matches_plain_session(serve: Callable[..., Any], tmp_path: P
     except PackageNotFoundError:
         pytest.skip(f"{package} is not for this Python")
     shapes = ["--shape", "x=3,48,-1"] if what == "text" else []
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "init", path, "--name", "real", *shapes]
+    command = [sys.executable, "-m", "ensemblectl", "init", path, "--name", "real", *shapes]
     written = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=100)
     assert written.returncode == 0, written.stderr
     spec = load_manifest(written.stdout, folder=str(tmp_path)).ensemble.spec

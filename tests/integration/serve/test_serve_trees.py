@@ -15,20 +15,20 @@ from skl2onnx import to_onnx
 from sklearn import impute, neural_network, pipeline
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.discovery import find_model_files
-from ensemble_operator.authoring.evidence import Hints, require_runnable
-from ensemble_operator.authoring.generate import read_sample_table
-from ensemble_operator.authoring.signature import infer_signature
-from ensemble_operator.data.files import TextFormat
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.data.files import TextFormat
+from ensemblectl.describe.models import describe
+from ensemblectl.init.discovery import find_model_files
+from ensemblectl.init.evidence import Hints, require_runnable
+from ensemblectl.init.generate import read_sample_table
+from ensemblectl.init.signature import infer_signature
 from support.fixed_profiles import add_fixed_profiles
 from support.testbed.processes import free_ports, wait_for
 from support.trees import NUMBERS, make_table, make_target, predict, save, train
 
 TABLE = make_table()
-ENSEMBLECTL = [sys.executable, "-m", "ensemble_operator.cli.main"]
+ENSEMBLECTL = [sys.executable, "-m", "ensemblectl"]
 
 
 @pytest.fixture(autouse=True)

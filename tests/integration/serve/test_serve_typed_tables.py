@@ -17,11 +17,11 @@ import pandas as pd
 import pytest
 import yaml
 
-from ensemble_operator.inference import Ensemble
+from ensemblectl import Ensemble
 from support.fixed_profiles import add_fixed_profiles
 from support.testbed.processes import free_ports, wait_for
 
-ENSEMBLECTL = [sys.executable, "-m", "ensemble_operator.cli.main"]
+ENSEMBLECTL = [sys.executable, "-m", "ensemblectl"]
 ROWS = 400
 UNKNOWN_ROWS = 100
 WARNING = f"unknown categories in column 'city' ({UNKNOWN_ROWS} rows for lgb)"

@@ -18,7 +18,7 @@ from ensemble_runtime.config import ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.storage import archives, download, oci
 from ensemble_runtime.storage.cache import fetch, trim_cache
-from ensemble_runtime.tools.sources import resolve_source
+from ensemblectl.describe.sources import resolve_source
 from support.sources import scripted_server, sha256
 
 KITOPS = "application/vnd.kitops.modelkit.model.v1.tar"

@@ -23,13 +23,13 @@ import psutil
 import pytest
 import urllib3
 
-from ensemble_operator.publishing.destination import upload_bundles
-from ensemble_operator.publishing.files import Bundle, LocalFile
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.config import Member, ModelSource, TensorSpec
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.cache import fetch, fetch_member
+from ensemblectl.push.destination import upload_bundles
+from ensemblectl.push.files import Bundle, LocalFile
 from support.sources import (
     MANIFEST_TYPE,
     basic,

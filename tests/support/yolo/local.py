@@ -12,13 +12,13 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.evidence import Hints
-from ensemble_operator.authoring.generate import generate_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.transforms.registry import load_chain
+from ensemblectl.init.evidence import Hints
+from ensemblectl.init.generate import generate_manifest
 
 Tensors = Mapping[str, np.ndarray]
 

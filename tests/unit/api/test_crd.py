@@ -12,7 +12,7 @@ import yaml
 
 from ensemble_operator.api.crd import crds
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.crd_files import main, render
+from ensemble_operator.crd_files import main, render
 from ensemble_runtime.config.transforms.registry import TRANSFORMS, list_transform_types
 
 CRDS = Path(__file__).parents[3] / "crds"

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_operator.client.connection import connect
-from ensemble_operator.client.inference import decode_response, encode_request, predict, split_rows, validate_inputs
-from ensemble_operator.client.load_generator import Load, generate_load, random_rows
-from ensemble_operator.client.server import ServedModel, TensorMetadata, discover_model, is_ready
-from ensemble_operator.data.files import read_rows
-from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
-from ensemble_operator.local.benchmark import benchmark_server
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
+from ensemblectl.client.connection import connect
+from ensemblectl.client.inference import decode_response, encode_request, predict, split_rows, validate_inputs
+from ensemblectl.client.load_generator import Load, generate_load, random_rows
+from ensemblectl.client.server import ServedModel, TensorMetadata, discover_model, is_ready
+from ensemblectl.data.files import read_rows
+from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
+from ensemblectl.local.benchmark import benchmark_server
 from support.load_clock import RESPONSES_PER_SECOND, use_response_clock
 
 
@@ -320,7 +320,7 @@ def test_pickled_rows_are_never_loaded(tmp_path: Path) -> None:
 
 def test_bench_suggests_data_if_synthetic_rows_fail(fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
     notes: list[str] = []
-    monkeypatch.setattr("ensemble_operator.local.benchmark.note", notes.append)
+    monkeypatch.setattr("ensemblectl.local.benchmark.note", notes.append)
     fake.fail_with = (500, b'{"error": "no such customer"}')
     with pytest.raises(ServerRefusedError, match="no such customer"):
         benchmark_server(discover_model(fake.url), Load(1, 1, 0.2))

@@ -14,9 +14,9 @@ import pytest
 import yaml
 
 from ensemble_operator.api.manifest import load_profiles
-from ensemble_operator.cli.commands import plan as plan_command
-from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.local.serving import find_free_port
+from ensemblectl.cli.commands import plan as plan_command
+from ensemblectl.cli.output import OutputFormat
+from ensemblectl.local.serving import find_free_port
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -46,7 +46,7 @@ def test_plan_as_a_table_names_devices_members_and_gain(ensemblectl: Run, manife
 
 @pytest.mark.lengthy
 def test_plan_is_deterministic_across_processes(ensemblectl: Run, manifest: Path) -> None:
-    command = [sys.executable, "-m", "ensemble_operator.cli.main", "plan", manifest, "-o", "json"]
+    command = [sys.executable, "-m", "ensemblectl", "plan", manifest, "-o", "json"]
     other = subprocess.run(command, capture_output=True, text=True, check=True, timeout=100)
     assert ensemblectl("plan", manifest, "-o", "json").stdout == other.stdout
 
@@ -175,7 +175,7 @@ def test_command_help_has_examples(ensemblectl: Run, command: str) -> None:
 
 def test_main_imports_no_heavy_library() -> None:
     code = (
-        "import sys, ensemble_operator.cli.main\n"
+        "import sys, ensemblectl.cli.main\n"
         "heavy = {'torch', 'scipy', 'numpy', 'pydantic', 'yaml', 'ruamel.yaml', 'rich', 'kopf', 'kubernetes'}\n"
         "print(sorted(heavy & set(sys.modules)))"
     )
@@ -188,8 +188,8 @@ def test_planning_never_imports_torch(manifest: Path, tmp_path: Path) -> None:
     code = (
         "import sys\n"
         "from pathlib import Path\n"
-        "from ensemble_operator.cli.commands.plan import show_plan\n"
-        "from ensemble_operator.cli.output import OutputFormat as Output\n"
+        "from ensemblectl.cli.commands.plan import show_plan\n"
+        "from ensemblectl.cli.output import OutputFormat as Output\n"
         "choices = {'measure': False, 'seconds': 60, 'change': {}, 'page': None, 'output': Output.JSON}\n"
         f"show_plan(Path({str(manifest)!r}), [], **choices)\n"
         "sys.exit('torch' in sys.modules or 'onnxruntime' in sys.modules)"

@@ -12,7 +12,7 @@ import onnx
 import pytest
 import yaml
 
-from ensemble_runtime.tools.doctor import check_machine
+from ensemble_runtime.profiling.doctor import check_machine
 from support.gpu import stub_libraries
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -141,7 +141,7 @@ def test_doctor_verifies_the_gpu_engines_over_the_stubs(
 
 
 def test_macos_is_not_supported(ensemblectl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    import ensemble_operator.cli.commands.doctor  # noqa: F401  # libraries read the platform when they are imported
+    import ensemblectl.cli.commands.doctor  # libraries read the platform when they are imported
 
     monkeypatch.setattr(sys, "platform", "darwin")
     done = ensemblectl("doctor")

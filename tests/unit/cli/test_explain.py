@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.cli.commands.explain import show_explanation
-from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileTable
+from ensemblectl.cli.commands.explain import show_explanation
+from ensemblectl.cli.output import OutputFormat
 from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.local import serving
-from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import Listen
+from ensemblectl.local import serving
+from ensemblectl.local.planning import prepare_planning
 
 WORKERS = 4
 """Workers in the plan, each on its own device; the combiner needs one more core."""

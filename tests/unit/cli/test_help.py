@@ -8,8 +8,8 @@ import pytest
 import typer
 
 from ensemble_operator.api.schema import structural
-from ensemble_operator.cli.main import app
 from ensemble_runtime.config import Serving
+from ensemblectl.cli.main import app
 
 GROUP: Any = typer.main.get_command(app)
 

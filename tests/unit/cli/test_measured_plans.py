@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
-from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.config import DeviceKind
+from ensemblectl.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemblectl.manifest_file import read_manifest
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.reports.partition import GanttChart, _describe_speedups, render_partition_html
+from ensemblectl.partition.rendering import GanttChart, _describe_speedups, render_partition_html
 
 pytestmark = pytest.mark.lengthy
 

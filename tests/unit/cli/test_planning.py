@@ -13,12 +13,12 @@ import pytest
 from rich.console import Console
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.inventory.local import build_simulated_devices
-from ensemble_operator.local.planning import defer_first_interrupt, find_best_plans
+from ensemble_operator.inventory.simulated import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import parse_model_profiles
-from ensemble_operator.reports.plan_tables import render_plan
+from ensemblectl.local.planning import defer_first_interrupt, find_best_plans
+from ensemblectl.reports.plan_tables import render_plan
 
 
 @pytest.fixture

@@ -9,15 +9,15 @@ import pytest
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.local import planning, profiling
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileRequest, build_table
-from ensemble_operator.runtime_client import RuntimeCommandError
 from ensemble_runtime.config import DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
+from ensemblectl.host.client import RuntimeCommandError
+from ensemblectl.local import planning, profiling
+from ensemblectl.local.profile_store import ProfileStore
 
 DIGEST = "a" * 64
 

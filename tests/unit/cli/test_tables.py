@@ -7,8 +7,8 @@ import io
 import pytest
 from rich.console import Console, Group
 
-from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.reports.terminal import titled_table
+from ensemblectl.cli.output import OutputFormat, emit
+from ensemblectl.reports.terminal import titled_table
 
 MEMBERS = ("resnet-50-imagenet", "deit-small-distilled", "vgg-19")
 REASON = "without it the rate falls by 23.0%"

@@ -7,10 +7,10 @@ import pytest
 from pydantic import ValidationError
 
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.commands.evaluation import EvaluationRequest
 from ensemble_runtime.config import Combination, TensorSpec
 from ensemble_runtime.config.fusion import summed_groups
-from ensemble_runtime.evaluation.evaluator import evaluate
+from ensemblectl.evaluate.analysis import evaluate
+from ensemblectl.evaluate.commands import EvaluationRequest
 from support.stepped_pipeline import make_config
 
 PRICE = {"name": "price", "datatype": "FP32", "shape": [1], "kind": "Regression"}

@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 
-from ensemble_operator.verification.item_results import measure_difference
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
 from ensemble_runtime.compare.outputs import relative_difference
@@ -14,6 +13,7 @@ from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.evaluation.agreement import Agreement
 from ensemble_runtime.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.partition.trial import ReferenceBatch, mismatch
+from ensemblectl.verify.item_results import measure_difference
 
 PRICES = np.array([50_000] + [100] * 31, "f4").reshape(-1, 1)
 WRONG_PRICES = np.where(PRICES == 100, 140, PRICES)

@@ -10,13 +10,13 @@ import yaml
 from pydantic import ValidationError
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble
-from ensemble_operator.evaluation.optimization import OptimizeOptions, optimize_ensemble
 from ensemble_runtime.config import RuntimeConfig, features
 from ensemble_runtime.config.calibration import Calibration, TensorRange
 from ensemble_runtime.config.features import EXCLUSIONS, Exclusion, Feature
 from ensemble_runtime.errors import DataError, ManifestError
+from ensemblectl.data.inputs import DataOptions
+from ensemblectl.evaluate.ensemble import EvaluateOptions, evaluate_ensemble
+from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
 
 MODEL = {"uri": "file:///model.onnx", "format": "ONNX", "sha256": "a" * 64}
 X = {"name": "x", "datatype": "FP32", "shape": [4]}

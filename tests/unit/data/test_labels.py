@@ -15,11 +15,13 @@ from PIL import Image
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.data.annotations import read_box_labels
-from ensemble_operator.data.files import TextFormat
-from ensemble_operator.data.images import ImageFolder, list_images
-from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.data.labels import (
+from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.errors import DataError
+from ensemblectl.data.annotations import read_box_labels
+from ensemblectl.data.files import TextFormat
+from ensemblectl.data.images import ImageFolder, list_images
+from ensemblectl.data.inputs import DataOptions
+from ensemblectl.data.labels import (
     HeldOutSet,
     _reshape_labels,
     check_zero_based,
@@ -30,8 +32,6 @@ from ensemble_operator.data.labels import (
     to_numeric_targets,
     to_targets,
 )
-from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.errors import DataError
 
 PLAIN = TensorSpec(name="y", datatype=Datatype.FP32, shape=(3,))
 NAMED = PLAIN.model_copy(update={"classes": ("Setosa", "Versicolor", "Virginica")})

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from ensemble_operator.client.server import describe_model
-from ensemble_operator.data.logged_inputs import convert_logged_inputs, find_rows_with_inputs
 from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemblectl.client.server import describe_model
+from ensemblectl.data.logged_inputs import convert_logged_inputs, find_rows_with_inputs
 from support.sample_plans import make_ensemble
 
 

@@ -12,8 +12,6 @@ import pandas as pd
 import pytest
 from pydantic import ValidationError
 
-from ensemble_operator.data.files import TextFormat, read_rows
-from ensemble_operator.data.labels import split_labels
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.gateway.protocol.columns import Field
 from ensemble_runtime.gateway.protocol.matching import FieldMatcher
@@ -22,6 +20,8 @@ from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.csv_tables import read_table
 from ensemble_runtime.tables.saved_objects import identify_saved_object
 from ensemble_runtime.tables.table_schema import TableSchema
+from ensemblectl.data.files import TextFormat, read_rows
+from ensemblectl.data.labels import split_labels
 
 TEXTS = {"name": "x", "datatype": "BYTES", "shape": [2], "columns": ["pool_(type)", "city"]}
 TEXTS |= {"columnTypes": ["String", "String"], "literalValues": {"pool_(type)": ["None"]}}

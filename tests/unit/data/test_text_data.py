@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_operator.client.inference import validate_inputs
-from ensemble_operator.client.server import ServedModel, TensorMetadata
-from ensemble_operator.data.files import read_rows, save_outputs
-from ensemble_operator.data.labels import encode_text_output, to_text_targets
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import map_columns, text_columns_for
+from ensemblectl.client.inference import validate_inputs
+from ensemblectl.client.server import ServedModel, TensorMetadata
+from ensemblectl.data.files import read_rows, save_outputs
+from ensemblectl.data.labels import encode_text_output, to_text_targets
 
 TEXT = TensorMetadata("text", Datatype.BYTES, (1,))
 CODE, WEIGHT = TensorMetadata("code", Datatype.BYTES, (1,)), TensorMetadata("weight", Datatype.FP32, (1,))

@@ -13,16 +13,16 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from ensemble_operator.client.server import ServedModel, TensorMetadata
-from ensemble_operator.data import sources
-from ensemble_operator.data.files import find_sources, read_rows, read_typed_rows
-from ensemble_operator.data.inputs import DataOptions, read_inputs
-from ensemble_operator.data.memory import open_rows
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.ui import read_first_row
 from ensemble_runtime.tables.batches import read_columns
 from ensemble_runtime.tables.table_schema import TableSchema
+from ensemblectl.client.server import ServedModel, TensorMetadata
+from ensemblectl.data import sources
+from ensemblectl.data.files import find_sources, read_rows, read_typed_rows
+from ensemblectl.data.inputs import DataOptions, read_inputs
+from ensemblectl.data.memory import open_rows
 
 FRAME = pd.DataFrame(
     {

@@ -48,9 +48,7 @@ def test_plan_command_reports_skipped_gpu(with_stub, tmp_path, monkeypatch):
     kinds = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "e"}}
     manifest = tmp_path / "e.yaml"
     manifest.write_text(json.dumps(kinds | {"spec": spec | {"devices": {"kinds": ["GPU"]}}}))
-    code = (
-        f"import sys; from ensemble_operator.cli.main import main; sys.argv[1:] = ['plan', {str(manifest)!r}]; main()"
-    )
+    code = f"import sys; from ensemblectl.cli.main import main; sys.argv[1:] = ['plan', {str(manifest)!r}]; main()"
     finished = with_stub(code)
     assert finished.returncode
     assert "skipping GPU-65656565-0000-0000-0000-000000000001: 400 MiB" in finished.stderr

@@ -30,9 +30,9 @@ from ensemble_runtime.dispatch.port import (
     Verdict,
 )
 from ensemble_runtime.evaluation.cascade_simulation import simulate_cascade
-from ensemble_runtime.evaluation.cascade_tuning import CascadeTuner
-from ensemble_runtime.evaluation.configurations import Option
 from ensemble_runtime.evaluation.selection import MemberOutputs as EvaluatedMembers
+from ensemblectl.tuning.cascade_tuning import CascadeTuner
+from ensemblectl.tuning.configurations import Option
 from support.evaluation import make_config
 
 CLASSES = 3

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import typer
 
-from ensemble_operator.cli import kubectl, main
 from ensemble_runtime.__main__ import _build_parser
+from ensemblectl.cli import kubectl, main
 from support.doc_examples import CHECKED_IN, PAGES, ROOT, TUTORIALS, Command, mentioned, typed
 from support.installations import list_requirements
 

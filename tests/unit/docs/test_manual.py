@@ -21,7 +21,7 @@ from support.browser import Browser, find_chromium
 from support.doc_examples import ROOT
 
 DOCS = ROOT / "docs"
-SOURCES = [*ROOT.glob("operator/ensemble_operator/**/*.py"), *ROOT.glob("runtime/ensemble_runtime/**/*.py")]
+SOURCES = [*ROOT.glob("operator/**/*.py"), *ROOT.glob("runtime/ensemble_runtime/**/*.py")]
 FEATURES = {
     "how-to/tune-performance/": ["dynamic batching", "throughput", "latency", "quorum"],
     "how-to/cascades/": ["early exit", "cascade"],

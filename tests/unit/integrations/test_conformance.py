@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.authoring.importers import registry
-from ensemble_operator.integration_registry import INTEGRATIONS
-from ensemble_operator.plugins import check_integration
 from ensemble_runtime.errors import EnsembleError
+from ensemblectl.init.importers import registry
+from ensemblectl.integration_registry import INTEGRATIONS
+from ensemblectl.plugins import check_integration
 
 PLUGIN = """
-from ensemble_operator.plugins import *
+from ensemblectl.plugins import *
 
 GREEDY = Importer("anything", lambda path: True, print)
 BLIND = Importer("nothing", lambda path: False, print)
@@ -62,5 +62,5 @@ def test_broken_integration_is_rejected(
 
 @pytest.mark.lengthy
 def test_cli_starts_without_importing_an_integration() -> None:
-    code = "import sys, ensemble_operator.cli.main; print(*sys.modules)"
+    code = "import sys, ensemblectl.cli.main; print(*sys.modules)"
     assert ".integrations" not in subprocess.check_output([sys.executable, "-c", code], text=True)

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest
-from ensemble_runtime.tools import hooks
-from ensemble_runtime.tools.describe import describe
 from ensemble_runtime.util.registry import PluginError, Registry
+from ensemblectl import hooks
+from ensemblectl.describe.models import describe
 from support.yolo.red_box import save_detector, save_segmenter
 
 

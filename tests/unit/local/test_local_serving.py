@@ -8,7 +8,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-from ensemble_operator.local.serving import _list_cell_states
+from ensemblectl.local.serving import _list_cell_states
 from support.testbed.certificates import certificate
 
 

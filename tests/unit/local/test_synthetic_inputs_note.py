@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.local import planning, profiling
 from ensemble_runtime.config import DeviceKind
+from ensemblectl.local import planning, profiling
 
 
 @pytest.mark.parametrize(

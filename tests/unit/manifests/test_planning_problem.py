@@ -10,7 +10,7 @@ import yaml
 
 from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local import build_simulated_devices
+from ensemble_operator.inventory.simulated import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import (
     build_problem,
     list_required_pair_profiles,

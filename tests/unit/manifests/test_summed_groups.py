@@ -10,7 +10,6 @@ import yaml
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.integrations.nnunet.importer import declare_serving
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.manifests.resources import compute_resources, split_plan_by_pod
@@ -22,6 +21,7 @@ from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.config import DeviceKind, Listen
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.profiling.profiler import estimate_summing_cost
+from ensemblectl.integrations.nnunet.importer import declare_serving
 
 GIB = 2**30
 PATCH = [1, 128, 128, 128]

@@ -11,9 +11,9 @@ import onnx
 import onnxruntime
 import pytest
 
-from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph
 from ensemble_runtime.config.model_description import ImagePreprocessing
 from ensemble_runtime.members.narrow_images import is_center_crop_graph, trim_narrow_images
+from ensemblectl.init.preprocessing.image_graph import ImageGraph
 
 MEASURE_PEAKS = """
 import re, sys

@@ -34,7 +34,7 @@ def test_every_form_of_import_works_in_a_new_process() -> None:
     code = f"""
 import sys
 import {PLANNER}.plan
-assert not {{'numpy', 'ensemble_operator.controller', 'ensemble_operator.reports'}} & set(sys.modules)
+assert not {{'numpy', 'ensemble_operator.controller', 'ensemblectl.reports'}} & set(sys.modules)
 import {PLANNER}.mend
 from {PLANNER} import way_in
 from {PLANNER}.mend import mend

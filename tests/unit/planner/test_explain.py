@@ -10,8 +10,8 @@ from rich.console import Console
 from ensemble_operator.planner import Plan, Problem, curve, one_more, what_if
 from ensemble_operator.planner.explain import Explanation, explain_plan
 from ensemble_operator.planner.solve import make_plan
-from ensemble_operator.reports.plan import choose_heat_color, render_plan_html, render_plan_terminal
 from ensemble_runtime.errors import ManifestError
+from ensemblectl.reports.plan import choose_heat_color, render_plan_html, render_plan_terminal
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.inspection.explanation import reconstruct_plan
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.solve import candidates, make_plan
@@ -15,6 +14,7 @@ from ensemble_operator.planner.variants.partitioning import find_pair, pair_type
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import OutOfMemoryError
+from ensemblectl.inspection.explanation import reconstruct_plan
 
 MIB = 2**20
 PAIR = "A100:cpu-1"

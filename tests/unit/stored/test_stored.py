@@ -15,14 +15,14 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.kube.records import ProfileRecord, parse_record, parse_spec_revision
 from ensemble_operator.controller.kube.resources import PROFILES
-from ensemble_operator.local.measured_plans import load_measured_plan
-from ensemble_operator.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.manifests.revision import hash_desired_spec, hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import ProfileStore, get_default_root
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import ModelFormat, ModelSource, Partition, PartitionObjective
 from ensemble_runtime.storage.cache import fetch
+from ensemblectl.local.measured_plans import load_measured_plan
+from ensemblectl.local.planning import PlanningInput, prepare_planning
+from ensemblectl.local.profile_store import ProfileStore, get_default_root
 
 A, B = "a" * 64, "b" * 64
 MIB = 2**20

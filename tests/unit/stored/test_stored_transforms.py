@@ -19,9 +19,9 @@ from ensemble_operator.controller.kube.resources import PROFILES
 from ensemble_operator.manifests.revision import hash_desired_spec, hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.manifests.transforms import find_transform_profile, get_transform_key
 from ensemble_operator.profiles.profile import Point, TransformFacts
-from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config.verification import hash_member
+from ensemblectl.local.profile_store import ProfileStore
 
 RELEASE = Path(__file__).parent / "a490328a"
 FOLDERS = ("photos", "autogluon", "nnunet")

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from ensemble_operator.data.files import read_rows
 from ensemble_runtime.util.npz import load_numpy_file, write_npz
+from ensemblectl.data.files import read_rows
 
 ROWS = np.arange(6.0).reshape(3, 2)
 

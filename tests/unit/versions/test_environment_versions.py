@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.local.training.environment import TrainingEnvironmentError, provide_training_environment
-from ensemble_operator.local.training.requirements import TrainedModel, TrainingVersions, merge_versions
 from ensemble_runtime.errors import ModelInvalidError
+from ensemblectl.local.training.environment import TrainingEnvironmentError, provide_training_environment
+from ensemblectl.local.training.requirements import TrainedModel, TrainingVersions, merge_versions
 
 
 def merge(*, may_run_code: bool = True, **pins: str) -> TrainingVersions:

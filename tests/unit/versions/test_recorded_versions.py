@@ -25,12 +25,12 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.supervise.supervisor import fetch_models
 from ensemble_runtime.tables import saved_objects
-from ensemble_runtime.tools.describe import describe
-from ensemble_runtime.tools.sources import resolve_source
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.versions.files import read_file_versions
 from ensemble_runtime.versions.installed import describe_mismatch
 from ensemble_runtime.versions.pins import parse_requirements
+from ensemblectl.describe.models import describe
+from ensemblectl.describe.sources import resolve_source
 
 INSTALLED = (f"scikit-learn=={sklearn.__version__}",)
 ROWS = np.random.default_rng(0).random((20, 2))

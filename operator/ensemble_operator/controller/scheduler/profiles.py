@@ -24,8 +24,8 @@ from ensemble_operator.controller.scheduler.placement import sample_devices
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local import build_simulated_devices
 from ensemble_operator.inventory.node import Inventory
+from ensemble_operator.inventory.simulated import build_simulated_devices
 from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.profiling import RowSize, hash_profiling_inputs, is_measured, lacks_row_size

@@ -21,7 +21,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.tables import Column
 from ensemble_runtime.config import ColumnType, TensorSpec
-from ensemble_runtime.integrations.autogluon.conversion.columns import (
+from ensemble_runtime.integrations.autogluon.columns import (
     find_known_values,
     find_training_dtypes,
     find_true_values,

@@ -28,7 +28,7 @@ TOLERANCE = 1e-5
 PREDICT = """
 import json, sys
 import pandas
-from ensemble_operator.inference import Ensemble
+from ensemblectl import Ensemble
 
 rows = pandas.read_csv(sys.argv[1])
 with Ensemble.load("ensemble.yaml") as ensemble:
@@ -236,9 +236,9 @@ def test_fast_path_that_differs_from_autogluon_is_not_used(tmp_path: Path) -> No
     workspace = Workspace(tmp_path, provide_predictor("holdout"))
     program = """
 import json, sys
-from ensemble_runtime.integrations.autogluon.commands import PredictorImportRequest
-from ensemble_runtime.integrations.autogluon.conversion import fast_paths
-from ensemble_runtime.integrations.autogluon.conversion import predictor
+from ensemblectl.integrations.autogluon.commands import PredictorImportRequest
+from ensemblectl.integrations.autogluon.conversion import fast_paths
+from ensemblectl.integrations.autogluon.conversion import predictor
 
 def convert_without_a_tree(model, sample):
     path = fast_paths._convert_forest(model, sample)

@@ -14,7 +14,7 @@ import torch
 import transformers
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
+from ensemblectl.cli.main import app
 from support.fixed_profiles import pin_plan
 from support.hub_models import provide_distilbert
 from support.main_job import serve

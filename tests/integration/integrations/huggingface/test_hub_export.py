@@ -13,12 +13,12 @@ import torch
 
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.tools.describe import describe
+from ensemblectl.describe.models import describe
 from support.language_models import SPECIAL, write_tokenizer
 
 pytest.importorskip("onnxscript")
 transformers = pytest.importorskip("transformers")
-hub_export = pytest.importorskip("ensemble_runtime.tools.export")
+hub_export = pytest.importorskip("ensemblectl.export.models")
 
 WORDS = ["good", "bad", "film", "a"]
 

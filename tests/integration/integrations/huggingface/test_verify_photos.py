@@ -23,10 +23,10 @@ from PIL import ExifTags, Image
 from scipy.special import softmax
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
-from ensemble_operator.verification import members
 from ensemble_runtime.errors import UnverifiedError, VerificationError
-from ensemble_runtime.verification.check import check_members
+from ensemblectl.cli.main import app
+from ensemblectl.verify import members
+from ensemblectl.verify.references.check import check_members
 from support.fixed_profiles import pin_plan
 from support.main_job import serve
 

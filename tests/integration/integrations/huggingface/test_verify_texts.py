@@ -11,7 +11,7 @@ import pytest
 import transformers
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.main import app
+from ensemblectl.cli.main import app
 from support.file_server import serve_folder
 
 pytestmark = pytest.mark.extended

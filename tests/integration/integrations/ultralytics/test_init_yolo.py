@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from ensemble_operator.authoring.generate import ImageOptions
-from ensemble_operator.choices import Normalization
 from ensemble_runtime.errors import ModelInvalidError
+from ensemblectl.choices import Normalization
+from ensemblectl.init.generate import ImageOptions
 from support.yolo.local import generate_spec, load_ensemble
 from support.yolo.red_box import SCORE, draw_red_box, save_detector
 
@@ -71,6 +71,6 @@ def test_only_the_reference_imports_ultralytics_and_nothing_installs_it() -> Non
     statement = re.compile(r"^\s*(from|import) ultralytics\b", re.MULTILINE)
     assert statement.search((root / "tests/support/yolo/run_ultralytics.py").read_text())
     importers = [file for file in sources if statement.search(file.read_text())]
-    assert importers == [root / "runtime/ensemble_runtime/integrations/ultralytics/reference.py"]
+    assert importers == [root / "operator/ensemblectl/integrations/ultralytics/reference.py"]
     requirements = [*requires("ensemblectl"), *(file.read_text() for file in root.glob("requirements/*.lock"))]
     assert "ultralytics" not in "".join(requirements)

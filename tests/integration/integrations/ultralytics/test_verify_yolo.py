@@ -13,12 +13,12 @@ import pytest
 import yaml
 from PIL import Image
 
-from ensemble_operator.authoring.generate import ImageOptions
-from ensemble_runtime.commands.library_check import PhotoFiles
 from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.errors import VerificationError
-from ensemble_runtime.verification.libraries.base import ReferenceFailedError
-from ensemble_runtime.verification.photos import open_photo_reference
+from ensemblectl.init.generate import ImageOptions
+from ensemblectl.verify.commands import PhotoFiles
+from ensemblectl.verify.references.libraries.base import ReferenceFailedError
+from ensemblectl.verify.references.photos import open_photo_reference
 from support.fixed_profiles import pin_plan
 from support.yolo.local import generate_spec
 from support.yolo.models import provide_exports, provide_folds, provide_python
@@ -74,7 +74,7 @@ def test_damaged_members_and_exports_differ_from_the_checkpoint(tmp_path: Path) 
 
 def test_checkpoint_is_offered_only_with_the_opt_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subjects = []
-    monkeypatch.setattr("ensemble_runtime.verification.photos.load_hooks", lambda _: [subjects.append])
+    monkeypatch.setattr("ensemblectl.verify.references.photos.load_hooks", lambda _: [subjects.append])
     (tmp_path / "best.pt").write_text("weights")
     for allow_pickle in (False, True):
         open_detector(tmp_path, allow_pickle=allow_pickle)

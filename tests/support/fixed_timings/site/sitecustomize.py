@@ -13,7 +13,7 @@ from ensemble_runtime.engines import autotune
 
 autotune.time_calls = lambda *_: [2.0, 1.0]  # before other modules import it by name
 
-from ensemble_runtime.evaluation import trials  # noqa: E402
+from ensemblectl.tuning import trials  # noqa: E402
 
 FP32_SECONDS_PER_ROW = 1e-3
 SPEEDUPS = {"BF16": 1.5, "INT8": 3.0}

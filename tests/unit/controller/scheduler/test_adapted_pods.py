@@ -19,8 +19,8 @@ from ensemble_operator.controller.settings import Settings, SettingsError
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import hash_version
-from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
 from ensemble_operator.manifests.settings import NetworkSettings
+from ensemblectl.score.job import JobOptions, build_scoring_job
 from support.sample_objects import IMAGES, Body, cluster_state, ensemble, make_object, node, profile
 from support.sample_plans import DIGESTS, UID, cpu, make_ensemble, make_plan
 

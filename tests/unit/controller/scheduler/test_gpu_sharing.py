@@ -15,8 +15,6 @@ from hypothesis import strategies as st
 
 from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.cli.commands.inventory import show_inventory
-from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
@@ -24,6 +22,8 @@ from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests import labels
+from ensemblectl.cli.commands.inventory import show_inventory
+from ensemblectl.cli.output import OutputFormat
 from support.sample_objects import A100, IMAGES, cluster_state, ensemble, make_object, node, profile
 from support.testbed.kwok import resource_slice
 

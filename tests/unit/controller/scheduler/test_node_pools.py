@@ -18,7 +18,7 @@ from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
 from ensemble_operator.controller.scheduler.cycle import Scheduler
-from ensemble_operator.inspection.explanation import _read_replicas
+from ensemblectl.inspection.explanation import _read_replicas
 from support.sample_objects import IMAGES, L4, Body, cluster_state, ensemble, make_object, node, pool, profile
 
 

@@ -13,11 +13,11 @@ from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests.replica import build_replica_objects
-from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_operator.manifests.transforms import get_transform_key
 from ensemble_runtime.config import Serving
 from ensemble_runtime.errors import ManifestError
+from ensemblectl.score.job import JobOptions, build_scoring_job
 from support.sample_objects import IMAGES, Body, cluster_state, ensemble, make_object, node, profile
 
 PINNED = {"uri": "https://m/split.py", "sha256": "c" * 64}

@@ -5,8 +5,6 @@ from types import SimpleNamespace
 import pytest
 
 from ensemble_operator.api.status import EnsembleStatus
-from ensemble_operator.cli.commands.status import show_status
-from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.controller.decision import (
     Blocker,
     BlockReason,
@@ -35,6 +33,8 @@ from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import VerificationError
+from ensemblectl.cli.commands.status import show_status
+from ensemblectl.cli.output import OutputFormat
 
 DIGEST = "a" * 64
 GPU = Device("gpu0", "node", DeviceKind.GPU, "T4", 2**34, source="Labels")

@@ -17,11 +17,11 @@ import onnxruntime
 import pytest
 from PIL import Image
 
-from ensemble_operator.authoring.evidence import InspectedModel
-from ensemble_operator.authoring.preprocessing.images import infer_image_signature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.integrations.huggingface.metadata import read_metadata
-from ensemble_runtime.tools.metadata import MetadataSources, ModelMetadata
+from ensemblectl.describe.metadata import MetadataSources, ModelMetadata
+from ensemblectl.init.evidence import InspectedModel
+from ensemblectl.init.preprocessing.images import infer_image_signature
+from ensemblectl.integrations.huggingface.metadata import read_metadata
 from support.vision import SCORES, build_chain, declare_image
 
 pytestmark = pytest.mark.lengthy

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_operator.integrations.nnunet.report import average_dice, find_lowest_dice
-from ensemble_operator.integrations.nnunet.verification import summarize_masks
-from ensemble_runtime.integrations.nnunet.schema import MaskComparison
+from ensemblectl.integrations.nnunet.commands import MaskComparison
+from ensemblectl.integrations.nnunet.report import average_dice, find_lowest_dice
+from ensemblectl.integrations.nnunet.verification import summarize_masks
 
 
 def compare(differing: int = 0, *, has_equal_geometry: bool = True, **dice: float) -> MaskComparison:

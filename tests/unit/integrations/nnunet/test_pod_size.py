@@ -10,11 +10,6 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.decisions import Decisions
-from ensemble_operator.authoring.evidence import NO_HINTS
-from ensemble_operator.authoring.importers.base import ImportRequest
-from ensemble_operator.authoring.manifest import render_spec
-from ensemble_operator.integrations.nnunet import importer
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.manifests.replica import build_pod_configs
 from ensemble_operator.manifests.resources import compute_resources, get_host_bytes
@@ -23,6 +18,11 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.integrations.nnunet.schema import MODEL_FILE, NnUNetModel
+from ensemblectl.init.decisions import Decisions
+from ensemblectl.init.evidence import NO_HINTS
+from ensemblectl.init.importers.base import ImportRequest
+from ensemblectl.init.manifest import render_spec
+from ensemblectl.integrations.nnunet import importer
 from support.nnunet.untrained import Untrained, describe_dataset, describe_plans
 from support.sample_plans import cpu
 

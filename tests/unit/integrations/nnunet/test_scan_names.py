@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.data.listing import DataFile
-from ensemble_operator.integrations.nnunet.layout import find_labels, group_cases
 from ensemble_runtime.errors import DataError
+from ensemblectl.data.listing import DataFile
+from ensemblectl.integrations.nnunet.layout import find_labels, group_cases
 
 
 def group(names: str, channels: int) -> dict[str, list[str]]:

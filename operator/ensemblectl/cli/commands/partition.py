@@ -1,0 +1,16 @@
+"""`ensemblectl partition`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from ensemblectl.cli.output import OutputFormat, emit, save_html
+from ensemblectl.partition.rendering import render_partition, render_partition_html
+
+
+def show_partition(file: Path, report: dict[str, Any], html: Path | None, output: OutputFormat) -> None:
+    """Print the schedule that `partition_model` finds."""
+    if html is not None:
+        save_html(html, render_partition_html(file.name, report))
+    emit(output, report, lambda: render_partition(file.name, report))

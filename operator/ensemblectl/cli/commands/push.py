@@ -1,0 +1,129 @@
+"""`ensemblectl push`."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+import typer
+from pydantic import TypeAdapter, ValidationError
+from rich.filesize import decimal
+
+from ensemble_operator.api.contradiction import Path as FieldPath
+from ensemble_operator.api.document import spell
+from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.api.placement import Image
+from ensemble_operator.manifests.objects import Object
+from ensemble_runtime.config.base import ObjectName
+from ensemblectl.manifest_file import read_text
+from ensemblectl.messages import format_names, note, warn
+from ensemblectl.push.cluster_manifest import (
+    format_documents,
+    get_field,
+    list_resources,
+    remove_local_settings,
+    set_secret,
+)
+from ensemblectl.push.destination import parse_destination, upload_bundles
+from ensemblectl.push.files import SAMPLES_FIELD, Bundle, collect_bundles, find_sources
+from ensemblectl.push.images.builder import parse_reference
+from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
+
+_MAX_ANNOTATION_BYTES = 2**18
+"""Client-side `kubectl apply` copies an object into an annotation, which Kubernetes limits to this size."""
+
+
+def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret: str | None, dry_run: bool) -> None:
+    """Upload the local files of a manifest, and only then print the manifest for a cluster.
+
+    Raises:
+        EnsembleError: The manifest does not suit a cluster, a file is missing or has changed, or an upload failed.
+    """
+    destination = _check_arguments(destination, secret)
+    _check_image_options(images, dry_run=dry_run)
+    text, _ = read_text(file)
+    manifest = load_manifest(text, folder=str(file.resolve().parent), source=str(file))
+    spec = manifest.ensemble.spec
+    resources = list_resources(text, manifest)
+    document = next(resource for resource in resources if resource["kind"] == "InferenceEnsemble")
+
+    remove_local_settings(document)
+    if secret is not None:
+        set_secret(document, spec, destination, secret)
+    bundles = collect_bundles(spec)
+    if images.build_context is not None:
+        export_context(spec, destination, images, images.build_context)
+        return
+    remote_fields = [spell(field) for field, _ in find_sources(spec) if field not in bundles]
+    if remote_fields:
+        note(f"these files are remote, and stay where they are: {format_names(remote_fields)}")
+    if dry_run:
+        _list_files(bundles)
+    pin_environment(document, spec, destination, images, dry_run=dry_run)
+    if dry_run:
+        return
+
+    uris = upload_bundles(bundles.values(), destination)
+    for field, bundle in bundles.items():
+        get_field(document, field).update(uri=uris[bundle], sha256=bundle.sha256)
+    _print_advice(document, bundles)
+    sys.stdout.write(format_documents(resources))
+
+
+def _check_arguments(destination: str, secret: str | None) -> str:
+    """Validate the arguments, and return the normalized destination."""
+    try:
+        TypeAdapter(ObjectName | None).validate_python(secret)
+    except ValidationError:
+        raise typer.BadParameter("expected the name of a Kubernetes Secret", param_hint="--secret") from None
+    try:
+        return parse_destination(destination)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="DESTINATION") from None
+
+
+def _check_image_options(images: ImageOptions, *, dry_run: bool) -> None:
+    modes = (images.image, images.build_image, images.build_context)
+    if sum(mode is not None for mode in modes) > 1:
+        raise typer.BadParameter("pass only one of --image, --build-image and --build-context")
+    if dry_run and images.build_context:
+        raise typer.BadParameter("--build-context uploads nothing; remove --dry-run")
+    if (images.builder or images.platform) and not images.build_image:
+        raise typer.BadParameter("--builder and --platform need --build-image")
+    if (images.base_image or images.variant) and not (images.build_image or images.build_context):
+        raise typer.BadParameter("--base-image and --variant need --build-image or --build-context")
+    _check_references(images)
+
+
+def _check_references(images: ImageOptions) -> None:
+    for option, reference in (("--image", images.image), ("--base-image", images.base_image)):
+        try:
+            TypeAdapter(Image | None).validate_python(reference)
+        except ValidationError:
+            raise typer.BadParameter("expected the name of a container image", param_hint=option) from None
+    if images.build_image is not None:
+        try:
+            parse_reference(images.build_image)
+        except ValueError as error:
+            raise typer.BadParameter(str(error), param_hint="--build-image") from None
+
+
+def _list_files(bundles: Mapping[FieldPath, Bundle]) -> None:
+    width = max((len(spell(field)) for field in bundles), default=0)
+    for field, bundle in bundles.items():
+        remark = "  (samples: contains your data)" if field == SAMPLES_FIELD else ""
+        for file in bundle.files:
+            typer.echo(f"{spell(field):<{width}}  {decimal(file.size):>10}  {os.path.relpath(file.path)}{remark}")
+    note("dry run: nothing was uploaded")
+
+
+def _print_advice(document: Object, bundles: Mapping[FieldPath, Bundle]) -> None:
+    if SAMPLES_FIELD in bundles:
+        note(f"{bundles[SAMPLES_FIELD].files[0].name} contains rows of your data; restrict access to the destination")
+    if any("secretName" not in get_field(document, field) for field in bundles):
+        note("without --secret, pods need a workload identity or public access to download the files")
+    if len(json.dumps(document)) > _MAX_ANNOTATION_BYTES:
+        warn("the manifest is too large for client-side apply; use `kubectl apply --server-side`")

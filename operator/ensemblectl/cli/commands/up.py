@@ -1,0 +1,115 @@
+"""`ensemblectl up`."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from ensemble_runtime.config import Listen, RuntimeConfig, Serving
+from ensemble_runtime.config.example_requests import (
+    build_v1_example,
+    build_v2_example,
+    can_build_example,
+    has_named_columns,
+)
+from ensemblectl.cli.output import OutputFormat, emit
+from ensemblectl.client.server import API_KEY_VARIABLE
+from ensemblectl.data.sample import SampleFile
+from ensemblectl.messages import note
+from ensemblectl.optimize.rendering import suggest_optimization
+from ensemblectl.reports.plan_tables import render_plan
+from ensemblectl.up.foreground import Deployment, serve_manifest
+
+_MAX_EXAMPLE_VALUES = 256
+"""An example with more values in an input is too long for a terminal."""
+
+
+def serve(
+    file: Path,
+    host: str,
+    port: int,
+    profiles: Sequence[Path],
+    *,
+    verbose: bool,
+    quick: bool,
+    output: OutputFormat,
+    data: SampleFile | None,
+    watch: bool,
+) -> None:
+    """Run `serve_manifest`, and print the plan and the server's address."""
+
+    def print_plan(deployment: Deployment) -> None:
+        if output is OutputFormat.TABLE:
+            emit(output, None, lambda: render_plan(deployment.plan, deployment.measured_rate))
+
+    def print_address(deployment: Deployment, url: str) -> None:
+        if output is not OutputFormat.TABLE:
+            document = {"url": url, "plan": deployment.plan.document(), "provisional": deployment.is_provisional}
+            document["startupSeconds"] = {
+                stage.value: round(seconds, 2) for stage, seconds in deployment.startup_seconds.items()
+            }
+            if deployment.measured_rate:
+                document["measuredRate"] = deployment.measured_rate
+            emit(output, document, lambda: "")
+        note(ready_message(deployment.config, url))
+
+    serve_manifest(
+        file,
+        Listen(host=host, port=port),
+        profiles,
+        verbose=verbose,
+        quick=quick,
+        data=data,
+        watch=watch,
+        on_planned=print_plan,
+        on_ready=print_address,
+    )
+
+
+def ready_message(config: RuntimeConfig, url: str) -> str:
+    """Return the message that announces a ready server, with example commands."""
+    location = f"{url}, with a web UI" if config.serving.page else url
+    key_hint = f", with an API key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
+    lines = ["", f"'{config.name}' is ready at {location} (Ctrl-C stops it). In another terminal{key_hint}:"]
+    lines += [f"  {command}" for command in _list_example_commands(config, url)]
+    return "\n".join([*filter(None, [suggest_optimization(config)]), *lines])
+
+
+def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
+    signature = config.request_signature
+    curl = f"curl -s {_curl_options(config.serving)}{url}"
+    infer = f"{curl}/v2/models/{config.name}/infer"
+    media_types = signature.inputs[0].media_types
+    if media_types:
+        file = "PHOTO.jpg" if media_types[0].startswith("image/") else "FILE"
+        returns_files = any(spec.is_file for spec in signature.outputs)
+        commands = [
+            f"ensemblectl bench {url} --data FOLDER",
+            f"ensemblectl predict {url} --data FOLDER" + (" --save RESULTS" if returns_files else ""),
+        ]
+        if len(signature.inputs) == 1:
+            commands.append(f"{infer} --data-binary @{file}" + (" -o RESULT" if returns_files else ""))
+        return commands
+    suffix = "csv" if any(spec.text or spec.columns for spec in signature.inputs) else "npy"
+    commands = [f"ensemblectl bench {url}", f"ensemblectl predict {url} --data ROWS.{suffix}"]
+    is_table = any(has_named_columns(spec) for spec in signature.inputs)
+    has_example = can_build_example(config, _MAX_EXAMPLE_VALUES)
+    if is_table and has_example:
+        commands.append(f"{curl}/v1/models/{config.name}:predict -d {_quote_json(build_v1_example(config))}")
+    elif is_table:
+        commands.append(f"{curl}/openapi.json")
+    elif has_example:
+        commands.append(f"{infer} -d {_quote_json(build_v2_example(config))}")
+    return commands
+
+
+def _curl_options(serving: Serving) -> str:
+    ca_option = "" if serving.tls is None else f"--cacert {shlex.quote(str(serving.tls.certificate_file))} "
+    return ca_option + (f'-H "Authorization: Bearer ${API_KEY_VARIABLE}" ' if serving.api_keys else "")
+
+
+def _quote_json(document: object) -> str:
+    """Return a document as one word of a POSIX shell. It is ASCII, so a name cannot hold a terminal's control codes."""
+    return shlex.quote(json.dumps(document, separators=(",", ":")))

@@ -1,0 +1,39 @@
+"""`ensemblectl verify`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ensemble_runtime.errors import UnverifiedError, VerificationError
+from ensemblectl.cli.output import OutputFormat, emit
+from ensemblectl.messages import note, warn
+from ensemblectl.verify.run import VerifyOptions, verify_manifest, verify_server
+from ensemblectl.verify.samples import store_samples
+
+
+def show_verification(address: str, options: VerifyOptions, output: OutputFormat) -> None:
+    """Verify the manifest or the running ensemble at `address`, print the report, and store samples if requested.
+
+    Raises:
+        VerificationError: A prediction differs from its reference.
+        UnverifiedError: A reference cannot run, or with `strict` something is unverified.
+        EnsembleError: The manifest or the data is invalid, the ensemble does not start, or a request failed.
+    """
+    is_url = "://" in address
+    verification = verify_server(address, options) if is_url else verify_manifest(Path(address), options)
+    report = verification.report
+    emit(output, report.to_document(), report.render)
+    unwritten = "; nothing was written" if options.write else ""
+    if report.is_mismatch:
+        raise VerificationError(f"the served predictions differ from their reference{unwritten}")
+    gaps = report.describe_gaps(strict=options.strict)
+    if gaps:
+        raise UnverifiedError("; ".join(gaps) + unwritten)
+    if report.is_empty:
+        warn("nothing was verified; pass your own predictions with --expected")
+    if verification.samples is None:
+        return
+    written = store_samples(Path(address), verification.samples)
+    rows = sum(batch.rows for batch in verification.samples.batches)
+    note(f"wrote {written}, and set `verification` in {address}; every replica now checks itself before it is ready")
+    warn(f"the file contains {rows} rows of your data; protect it as you protect {options.source.path.name}")

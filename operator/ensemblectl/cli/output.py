@@ -1,0 +1,109 @@
+"""Command output: results go to stdout as a table, JSON or YAML; messages and progress go to stderr."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ensemble_runtime.errors import DataError
+from ensemblectl.json_text import to_json
+from ensemblectl.messages import logger, note, set_progress_display
+from ensemblectl.reports.terminal import stdout_console
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+
+BAD_ROWS_EXIT_CODE = 3
+"""The exit code of a command that has finished, except for bad rows."""
+
+
+class OutputFormat(StrEnum):
+    """Format of a command's result."""
+
+    TABLE = "table"
+    JSON = "json"
+    YAML = "yaml"
+
+
+def emit(output: OutputFormat, document: Any, render: Callable[[], RenderableType]) -> None:
+    """Write a result to stdout.
+
+    Args:
+        output: The format.
+        document: The result as plain values; in YAML each item of a list becomes a document.
+        render: Builds the table; called only for the table format.
+    """
+    if output is OutputFormat.JSON:
+        sys.stdout.write(to_json(document, indent=2) + "\n")
+    elif output is OutputFormat.YAML:
+        import yaml
+
+        documents = document if isinstance(document, list) else [document]
+        yaml.safe_dump_all(documents, sys.stdout, sort_keys=False, allow_unicode=True)
+    else:
+        stdout_console().print(render())
+    sys.stdout.flush()
+
+
+def check_html_path(file: Path | None) -> Path | None:
+    """Check an `--html` path before the command starts its work.
+
+    Raises:
+        DataError: The path is not writable.
+    """
+    if file is not None:
+        if not file.parent.is_dir():
+            raise DataError(f"--html: there is no folder {file.parent}; create it first")
+        if file.is_dir() or not os.access(file if file.exists() else file.parent, os.W_OK):
+            raise DataError(f"--html: cannot write {file}; choose a writable file")
+    return file
+
+
+def save_html(file: Path, text: str) -> None:
+    """Write an HTML report.
+
+    Raises:
+        DataError: The file cannot be written.
+    """
+    try:
+        file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise DataError(f"{file}: {error.strerror}") from error
+    note(f"wrote {file}")
+
+
+class _StderrHandler(logging.Handler):
+    """Prints messages on the current `sys.stderr`, which a progress bar replaces while it is shown."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        repeats_progress_bar = getattr(record, "is_progress", False) and sys.stderr.isatty()
+        if repeats_progress_bar:
+            return
+        prefix = "warning: " if record.levelno == logging.WARNING else ""
+        sys.stderr.write(f"{prefix}{record.getMessage()}\n")
+        sys.stderr.flush()
+
+
+def _open_progress_bar() -> Any:
+    """Return a transient `Progress` bar on stderr; it is disabled if stderr is not a terminal."""
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+    console = Console(stderr=True)
+    detail = TextColumn("{task.fields[detail]}", markup=False)  # file names may contain brackets
+    columns = (TextColumn("{task.description}"), BarColumn(), detail, TimeElapsedColumn())
+    return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+
+
+def show_messages_on_stderr() -> None:
+    """Show the library's messages and progress for the rest of this process."""
+    logger.handlers = [_StderrHandler()]
+    logger.setLevel(logging.INFO)
+    logger.propagate = False
+    set_progress_display(_open_progress_bar)

@@ -1,0 +1,207 @@
+"""Reads a command's data file, folder or standard input, and writes outputs in the same formats."""
+
+from __future__ import annotations
+
+import csv
+import glob
+import math
+import re
+import sys
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
+from importlib.util import find_spec
+from itertools import product
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.parsing import TextColumns, Warn, no_text_columns
+from ensemble_runtime.tables.table_schema import TableSchema
+from ensemble_runtime.util.installation import suggest_extras
+from ensemblectl.data.column_types import TypedColumn, read_typed_columns
+from ensemblectl.data.images import ImageFolder
+from ensemblectl.data.listing import list_files
+from ensemblectl.data.readers.formats import TextFormat as TextFormat
+from ensemblectl.data.readers.formats import get_format, import_pyarrow
+from ensemblectl.data.sources import Source, read_all_columns, read_selected_columns
+from ensemblectl.json_text import to_json
+from ensemblectl.messages import note
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    Arrays = Mapping[str, NDArray[Any]]
+
+
+_FORMULA = re.compile(r"[\t\r]|\s*(?![+-]\d+(\.\d+)?\Z)[=+@-]")
+"""Matches the start of a text that a spreadsheet would evaluate; a signed number is harmless."""
+
+TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", ".pq", ".json", ".jsonl", ".ndjson")
+"""The formats of `save_outputs` that hold named columns."""
+STDIN = Path("-")
+_DETECTED = TextFormat()
+Sources = Sequence[Source] | ImageFolder
+
+
+def read_rows(
+    file: Path, text_format: TextFormat = _DETECTED, is_text: TextColumns = no_text_columns
+) -> Arrays | ImageFolder:
+    """Read all columns of a file or a folder, by name; a single unnamed array has the name ``""``.
+
+    To feed an ensemble, use `read_inputs`, which converts only the columns that it needs.
+
+    Args:
+        file: See `find_sources`.
+        text_format: The user's overrides for text files.
+        is_text: Selects the columns to keep as text.
+
+    Raises:
+        DataError: The content is malformed or ambiguous; the message says how to resolve the ambiguity.
+    """
+    sources = find_sources(file)
+    if isinstance(sources, ImageFolder):
+        return sources
+    return read_all_columns(sources, is_text, text_format, cache(note))
+
+
+def read_typed_rows(file: Path, text_format: TextFormat = _DETECTED) -> dict[str, TypedColumn]:
+    """Read all columns of a table with their types; see `read_rows`.
+
+    Raises:
+        DataError: The content is malformed or ambiguous, or is not a table with named columns.
+    """
+    sources = find_sources(file)
+    columns = {} if isinstance(sources, ImageFolder) else read_typed_columns(sources, text_format, cache(note))
+    if "" in columns or not any(column.values.ndim == 1 for column in columns.values()):
+        raise DataError(f"--data: {file} has no named columns; expected a table such as CSV, Parquet or JSON records")
+    return columns
+
+
+def read_selected(sources: Sources, schema: TableSchema, text_format: TextFormat) -> Arrays | ImageFolder:
+    """Read the columns that a schema selects; see `read_rows`. Images are decoded later."""
+    if isinstance(sources, ImageFolder):
+        return sources
+    return read_selected_columns(sources, schema, text_format, cache(note))
+
+
+def find_sources(file: Path) -> Sources:
+    """Read a file or standard input (``-``) without parsing it, or list a folder or a glob as `score` does.
+
+    Raises:
+        DataError: The file is unreadable or has an unsupported format, or the folder has no data.
+    """
+    is_glob = glob.has_magic(str(file)) and not file.exists()
+    if not is_glob and (file == STDIN or not file.is_dir()):
+        name = "standard input" if file == STDIN else str(file)
+        get_format(name)
+        return [Source.from_bytes(read_bytes(file), name)]
+    if find_spec("fsspec") is None:
+        raise DataError(f"{file}: reading a folder requires fsspec; {suggest_extras('data')}")
+    files = list_files([str(file)], note)
+    if not files[0].is_image:
+        # As in `score`, an empty file among others has no rows.
+        return [Source.from_file(listed) for listed in [x for x in files if x.size] or files]
+    folder = next(parent for parent in (file, *file.parents) if parent.is_dir())
+    return ImageFolder(folder, tuple(folder / listed.name for listed in files))
+
+
+def read_bytes(file: Path) -> bytes:
+    """Read a file, or standard input for ``-``.
+
+    Raises:
+        DataError: The file is unreadable.
+    """
+    try:
+        return sys.stdin.buffer.read() if file == STDIN else file.read_bytes()
+    except OSError as error:
+        raise DataError(f"{file}: {error.strerror or error}") from error
+
+
+def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Warn = note) -> None:
+    """Write outputs in the format of the file's suffix: .csv, .tsv, .parquet, .json, .jsonl, .npy, or else .npz.
+
+    Args:
+        file: The destination.
+        arrays: The outputs, batch axis first. Masked values are saved as missing where the format allows it.
+        names: Optional row names, such as image file names.
+        warn: Receives a message if cells are changed.
+
+    Raises:
+        DataError: The file cannot be written, or its format cannot hold all outputs.
+    """
+    import numpy as np
+
+    from ensemble_runtime.util.npz import write_npz
+
+    try:
+        match file.suffix.lower():
+            case ".csv" | ".tsv":
+                _write_table(file, arrays, names, "\t" if file.suffix.lower() == ".tsv" else ",", warn)
+            case ".parquet" | ".pq":
+                _write_parquet(file, arrays, names)
+            case ".json":
+                labels = {"file": list(names)} if names else {}
+                file.write_text(to_json(labels | {name: values.tolist() for name, values in arrays.items()}) + "\n")
+            case ".jsonl" | ".ndjson":
+                with file.open("w") as lines:
+                    lines.writelines(to_json(row) + "\n" for row in _to_records(arrays, names))
+            case ".npy":
+                if len(arrays) != 1:
+                    raise DataError(f"{file}: .npy holds one array, but the outputs are {', '.join(arrays)}; use .npz")
+                np.save(file, np.asarray(next(iter(arrays.values()))), allow_pickle=False)
+            case _:
+                write_npz(file, {name: np.asarray(x) for name, x in arrays.items()})
+    except OSError as error:
+        raise DataError(f"{file}: {error.strerror or error}") from error
+
+
+def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+    for i in range(len(next(iter(arrays.values())))):
+        yield ({"file": names[i]} if names else {}) | {
+            name: values[i : i + 1].tolist()[0] for name, values in arrays.items()
+        }
+
+
+def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str, warn: Warn) -> None:
+    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several. Masked values stay empty."""
+    import numpy as np
+
+    columns: list[list[str]] = [["file", *names]] if names else []
+    texts = set(range(len(columns)))
+    for name, values in arrays.items():
+        size = math.prod(values.shape[1:])
+        flat = np.ma.filled(values.reshape(len(values), size).astype(str), "")
+        for i, index in enumerate(product(*map(range, values.shape[1:]))):
+            if values.dtype.kind not in "biuf":
+                texts.add(len(columns))
+            columns.append([name if size == 1 else f"{name}_{'_'.join(map(str, index))}", *flat[:, i].tolist()])
+    escaped = 0
+    for i, column in enumerate(columns):
+        for row in range(len(column) if i in texts else 1):
+            if _FORMULA.match(unicodedata.normalize("NFKC", column[row])):
+                column[row], escaped = f"'{column[row]}", escaped + 1
+    with file.open("w", newline="", encoding="utf-8") as opened:
+        # The csv module quotes a carriage return only if it is part of the line terminator.
+        has_returns = any("\r" in cell for i in texts for cell in columns[i])
+        quoting: Any = csv.QUOTE_ALL if has_returns else csv.QUOTE_MINIMAL
+        csv.writer(opened, delimiter=delimiter, lineterminator="\n", quoting=quoting).writerows(
+            zip(*columns, strict=True)
+        )
+    if escaped:
+        warn(
+            f"{file}: prefixed {escaped} cells with ' so that spreadsheets do not run them as formulas; other formats "
+            "keep the text"
+        )
+
+
+def _write_parquet(file: Path, arrays: Arrays, names: Sequence[str]) -> None:
+    """Write one column per output, as lists if a row has several values."""
+    arrow, parquet = import_pyarrow()
+    columns: dict[str, Any] = {"file": list(names)} if names else {}
+    for name, values in arrays.items():
+        if values.ndim > 2 or hasattr(values, "mask"):
+            columns[name] = values.tolist()
+        else:  # arrays keep their dtype
+            columns[name] = values if values.ndim == 1 else list(values)
+    parquet.write_table(arrow.table(columns), str(file))

@@ -1,0 +1,56 @@
+"""Maps parsed data, such as table columns or images, to the inputs of an ensemble."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from ensemble_runtime.tables.columns import map_columns
+from ensemble_runtime.tables.table_schema import TableSchema
+from ensemblectl.choices import PixelRange
+from ensemblectl.client.server import ServedModel
+from ensemblectl.data.files import Sources, TextFormat, read_selected
+from ensemblectl.data.images import ImageFolder
+from ensemblectl.messages import note
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    Arrays = Mapping[str, NDArray[Any]]
+
+
+@dataclass(frozen=True)
+class DataOptions:
+    """The user's options for interpreting a data file."""
+
+    columns: tuple[str, ...] = ()
+    """The table columns to use, in order."""
+    text_format: TextFormat = field(default_factory=TextFormat)
+    pixels: PixelRange | None = None
+    resize: bool = False
+
+
+def read_inputs(sources: Sources, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:
+    """Read the columns or images that a model needs, and return its inputs with the row names, if any.
+
+    Raises:
+        DataError: The data is malformed or does not match the inputs, or the mapping is ambiguous.
+    """
+    schema = TableSchema(server.inputs, options.columns, cache(note))
+    parsed = read_selected(sources, schema, options.text_format)
+    if isinstance(parsed, ImageFolder):
+        return to_inputs(parsed, server, options)
+    return schema.to_inputs(parsed), []
+
+
+def to_inputs(parsed: Arrays | ImageFolder, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:
+    """Convert parsed data into the model's inputs, and return them with the row names, if any.
+
+    Raises:
+        DataError: The data does not match the inputs, or the mapping is ambiguous.
+    """
+    if isinstance(parsed, ImageFolder):
+        return parsed.rows(server, options.pixels, resize=options.resize), parsed.names
+    return map_columns(server.inputs, parsed, options.columns, note), []

@@ -1,0 +1,90 @@
+"""Finds the columns in a parsed JSON document: records, lists, the orients of pandas, or an inference request."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.errors import DataError
+from ensemblectl.data.readers.values import convert_values, fill_gaps
+
+_WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
+"""Keys under which TensorFlow Serving and MLflow requests hold their rows."""
+
+
+def extract_columns(document: Any, source: str) -> Mapping[str, Any]:
+    """Return the unconverted values of each column or input; a single unnamed array has the name ``""``.
+
+    Raises:
+        DataError: The document has none of the supported layouts.
+    """
+    try:
+        return _extract_any_layout(document, source)
+    except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
+        raise DataError(f"{source}: unsupported JSON layout: {error}") from error
+
+
+def _extract_any_layout(value: Any, source: str) -> Mapping[str, Any]:
+    if _is_records(value):
+        return _transpose_records(value)
+    if isinstance(value, list):
+        return {"": value}
+    if not isinstance(value, dict) or not value:
+        raise DataError(f"{source}: expected a list of rows, or a mapping from inputs or columns to lists")
+    for name in _WRAPPER_KEYS:
+        if value.keys() <= {name, "signature_name", "params"} and name in value:
+            return _extract_any_layout(value[name], source)
+    if _is_records(value.get("inputs")):
+        return {str(tensor.get("name")): _convert_request_tensor(tensor, source) for tensor in value["inputs"]}
+    if isinstance(value.get("data"), list) and (isinstance(value.get("columns"), list) or "schema" in value):
+        return _extract_split_orient(value["data"], value.get("columns"), source)
+    return _flatten_nested(value, source) if _is_records(list(value.values())) else value
+
+
+def _extract_split_orient(rows: list[Any], names: list[Any] | None, source: str) -> Mapping[str, Any]:
+    """Convert the pandas orients `split` and `table`."""
+    if names is None:
+        return _extract_any_layout(rows, source) if rows else {}
+    if any(not isinstance(row, list) or len(row) != len(names) for row in rows):
+        raise DataError(f"{source}: every row of `data` must have {len(names)} values, one for each of `columns`")
+    return {str(name): [row[i] for row in rows] for i, name in enumerate(names)}
+
+
+def _is_records(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(row, dict) for row in value)
+
+
+def _transpose_records(rows: Collection[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    """Convert records into columns; an absent key is a missing value."""
+    return {name: [row.get(name) for row in rows] for name in dict.fromkeys(name for row in rows for name in row)}
+
+
+def _convert_request_tensor(tensor: Mapping[str, Any], source: str) -> NDArray[Any]:
+    """Convert an input tensor of an Open Inference Protocol request."""
+    name = tensor.get("name")
+    try:
+        if tensor["datatype"] == Datatype.BYTES:
+            return convert_values(tensor["data"], is_text=True).reshape(tensor["shape"])
+        values = fill_gaps(convert_values(tensor["data"]))
+        dtype = np.dtype(Datatype(tensor["datatype"]).numpy)
+        if values.dtype.kind not in "biuf" or (values.dtype.kind == "f" and dtype.kind != "f"):
+            raise DataError(f"{source}: '{name}': its data is not {tensor['datatype']}")
+        return values.reshape(tensor["shape"]).astype(values.dtype if dtype.kind in "iu" else dtype)
+    except (KeyError, TypeError, ValueError) as error:
+        raise DataError(f"{source}: invalid request input '{name}': {error!r}") from error
+
+
+def _flatten_nested(value: Mapping[str, Mapping[str, Any]], source: str) -> dict[str, list[Any]]:
+    """Convert the pandas orients `columns` (the default) and `index`; the numeric keys identify the rows."""
+    inner_keys = dict.fromkeys(key for column in value.values() for key in column)
+    has_outer_rows = all(key.isdecimal() for key in value)
+    has_inner_rows = all(key.isdecimal() for key in inner_keys)
+    if has_outer_rows == has_inner_rows:
+        raise DataError(f"{source}: cannot distinguish rows from columns; save the file with orient='records'")
+    if has_outer_rows:
+        return _transpose_records(value.values())
+    return {name: [column.get(row) for row in inner_keys] for name, column in value.items()}

@@ -1,0 +1,88 @@
+"""Selects the rows of `--data` on which members are profiled."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+from collections import defaultdict
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.errors import DataError
+from ensemblectl.data.inputs import DataOptions
+from ensemblectl.data.item_rows import split_items
+from ensemblectl.data.labels import read_held_out
+
+_MAX_ROWS, _MAX_BYTES = 4096, 16 * 2**20
+_GOLDEN_RATIO = (5**0.5 - 1) / 2
+
+
+@dataclass(frozen=True)
+class SampleFile:
+    """A data file and the options to read it."""
+
+    path: Path
+    options: DataOptions = field(default_factory=DataOptions)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """Rows to profile on."""
+
+    digest: str
+    content: bytes = field(repr=False)
+    """An npz file; see the runtime's `profiling.batches.read_sample`."""
+
+
+def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
+    """Read a data file as `evaluate` does, and select rows from all over it.
+
+    The cost of a row depends on its length. Rows are therefore ordered so that any few consecutive ones cover the range
+    of lengths, which makes a short measurement representative.
+
+    Raises:
+        DataError: The data is unreadable, or does not match the inputs.
+    """
+    inputs, arrays = ensemble.spec.inputs, read_held_out(ensemble, file.path, None, file.options).arrays
+    if ensemble.spec.transforms:
+        arrays = split_items(ensemble.spec, arrays, max_bytes=_MAX_BYTES).inputs
+    total = len(arrays[inputs[0].name])
+    count = min(total, _MAX_ROWS, max(1, _MAX_BYTES // ensemble.spec.row_bytes))
+    rows = [
+        [_encode_row(spec, arrays[spec.name][index], index) for spec in inputs]
+        for index in np.sort(np.random.default_rng(0).choice(total, count, replace=False))
+    ]
+    rows.sort(key=lambda row: sum(int(np.char.str_len(x).sum()) for x in row if x.dtype.kind == "S"))
+    groups = defaultdict(list)
+    for rank in np.argsort(np.argsort((0.5 + np.arange(count) * _GOLDEN_RATIO) % 1)):
+        groups[tuple(values.shape for values in rows[rank])].append(rows[rank])
+    stacked = [np.stack(column) for group in groups.values() for column in zip(*group, strict=True)]
+    digest, content = hashlib.sha256(), io.BytesIO()
+    for array in stacked:
+        digest.update(repr(array.shape).encode() + array.tobytes())
+    np.savez(content, *stacked)
+    return Sample(digest.hexdigest(), content.getvalue())
+
+
+def _encode_row(spec: TensorSpec, row: Any, index: int) -> NDArray[Any]:
+    """Return a row as a worker receives it.
+
+    Raises:
+        DataError: The server would reject the row for its size.
+    """
+    values, where = np.asarray(row), f"data '{spec.name}': row {index}"
+    length = max((size for size, dim in zip(values.shape, spec.shape, strict=True) if dim == -1), default=0)
+    if length > spec.max_length:
+        raise DataError(f"{where} has length {length}, expected at most {spec.max_length}; see `maxLength`")
+    if not spec.text:
+        return values
+    texts = [x if isinstance(x, bytes) else str(x).encode(errors="replace") for x in values.ravel().tolist()]
+    if (size := max(map(len, texts), default=0)) > spec.itemsize:
+        raise DataError(f"{where} has a text of {size} bytes, expected at most {spec.itemsize}; see `maxBytes`")
+    return np.array(texts, spec.numpy).reshape(values.shape)

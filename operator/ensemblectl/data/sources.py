@@ -1,0 +1,247 @@
+"""Opens the reader for a file, selects a run's columns, and reads whole sources into memory."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import IO, Any
+
+from numpy.typing import NDArray
+
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
+from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.csv_tables import CsvReader
+from ensemble_runtime.tables.parsing import TextColumns, Warn, decode_lines, ignore_warning
+from ensemble_runtime.tables.table_schema import TableSchema
+from ensemble_runtime.util.filesystems import storage_errors
+from ensemblectl.data.listing import DataFile
+from ensemblectl.data.readers.arrays import NpyRangeReader, NumpyReader
+from ensemblectl.data.readers.arrow_tables import ParquetReader
+from ensemblectl.data.readers.formats import (
+    BINARY_FORMATS,
+    SIGNATURE_BYTES,
+    TextFormat,
+    decompress,
+    detect_binary_format,
+    detect_codec,
+    get_format,
+)
+from ensemblectl.data.readers.json_tables import JsonDocumentReader, JsonLinesReader, is_json_lines
+from ensemblectl.data.readers.partitions import PartitionedReader, parse_partitions
+
+_SNIFF_LINES = 16
+_JSON_OBJECT = re.compile(r'\s*(\[\s*)?\{\s*"[^"]*"\s*:')
+"""The start of JSON records. A bracket alone may also begin a CSV header."""
+_MAX_DECOMPRESSED_BYTES = 2**32
+"""The limit on compressed content that is held in memory as a whole."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """A table file, or some of its rows. It can be opened repeatedly."""
+
+    name: str
+    """Its name in messages, which may hold partition folders and the suffix of its format."""
+    open_stream: Callable[[], AbstractContextManager[IO[bytes]]]
+    """Returns a seekable stream."""
+    partitions: str = ""
+    """The relative name whose folders may be Hive partitions."""
+    row_groups: Sequence[int] = ()
+    """The row groups to read from a Parquet file."""
+    rows: range | None = None
+    """The rows to read from a .npy file."""
+
+    @classmethod
+    def from_bytes(cls, content: bytes, name: str) -> Source:
+        """Describe a file that is in memory."""
+        return cls(name, lambda: io.BytesIO(content))
+
+    @classmethod
+    def from_file(cls, file: DataFile) -> Source:
+        """Describe a listed file."""
+
+        @contextmanager
+        def open_stream() -> Iterator[IO[bytes]]:
+            with storage_errors(file.name), file.filesystem.open(file.path, "rb") as stream:
+                yield stream
+
+        return cls(file.name, open_stream, file.name)
+
+    @contextmanager
+    def open(self, text_format: TextFormat, warn: Warn, *, is_streamed: bool = True) -> Iterator[TableReader]:
+        """Open the reader of its format. Unless it `is_streamed`, a CSV file is one batch.
+
+        Raises:
+            DataError: The format is unsupported, or the start of the file is malformed.
+            StorageError: The file cannot be read.
+        """
+        with self.open_stream() as stream:
+            reader = self._open_reader(stream, text_format, warn, is_streamed=is_streamed)
+            values = parse_partitions(self.partitions)
+            yield PartitionedReader(reader, values) if values else reader
+
+    def _open_reader(self, stream: IO[bytes], text_format: TextFormat, warn: Warn, *, is_streamed: bool) -> TableReader:
+        kind = get_format(self.name)
+        head = stream.read(SIGNATURE_BYTES)
+        stream.seek(0)
+        codec = detect_codec(head)
+        if codec is not None:
+            decompressed = decompress(stream, codec, self.name)
+            head = decompressed.peek(SIGNATURE_BYTES)
+            stream = decompressed
+        kind = detect_binary_format(head) or kind
+
+        if kind not in BINARY_FORMATS:
+            lines = decode_lines(stream, self.name, text_format.encoding)
+            if codec is not None and not is_streamed:
+                lines = _limit_size(lines, self.name)
+            return self._open_text_reader(lines, kind, text_format.decimal, warn, is_streamed=is_streamed)
+        if codec is not None:  # these formats need to seek
+            stream = io.BytesIO(b"".join(_limit_size(iter(lambda: decompressed.read(2**20), b""), self.name)))
+        if kind == "parquet":
+            return ParquetReader(stream, self.name, self.row_groups)
+        if kind == "npy" and self.rows is not None:
+            return NpyRangeReader(stream, self.name, self.rows)
+        return NumpyReader(stream, self.name, kind)
+
+    def _open_text_reader(
+        self, lines: Iterator[str], kind: str | None, decimal: str | None, warn: Warn, *, is_streamed: bool
+    ) -> TableReader:
+        head = list(islice(lines, _SNIFF_LINES))
+        lines = chain(head, lines)
+        starts_like_json = "".join(head).lstrip().startswith(("{", "["))
+        if kind == "table" and _JSON_OBJECT.match("".join(head)):
+            kind = None
+        if kind == "table" or (kind is None and not starts_like_json):
+            return CsvReader(lines, self.name, decimal, warn, is_streamed=is_streamed)
+        if is_json_lines(head, kind):
+            return JsonLinesReader(lines, self.name, warn)
+        return JsonDocumentReader("".join(_limit_size(lines, self.name)), self.name)
+
+
+def _limit_size(pieces: Iterator[Any], source: str) -> Iterator[Any]:
+    size = 0
+    for piece in pieces:
+        size += len(piece)
+        if size > _MAX_DECOMPRESSED_BYTES:
+            raise DataError(f"{source}: its content exceeds 4 GiB, and is read as a whole; split the file")
+        yield piece
+
+
+def select_from(schema: TableSchema, reader: TableReader) -> Selection:
+    """Select a run's columns, and name the file in an error."""
+    try:
+        return schema.select(reader)
+    except DataError as error:
+        raise DataError(f"{reader.source}: {error}") from error
+
+
+def resolve_schema(schema: TableSchema, sources: Sequence[Source], text_format: TextFormat) -> None:
+    """Let the first file determine the columns, so that all shards and resumed runs agree.
+
+    JSON Lines omit missing values, so a key may first appear in a later line or file.
+
+    Raises:
+        DataError: Columns are missing, or the mapping is ambiguous.
+    """
+    failure = None
+    for source in sources:
+        if get_format(source.name) == "npy":  # one array has no columns
+            continue
+        with source.open(text_format, ignore_warning) as reader:
+            if reader.is_empty:
+                continue
+            error = _scan_for_columns(schema, reader)
+        if error is None:
+            return
+        if not reader.is_sparse:
+            raise error
+        failure = error if reader.names else failure or DataError(f"{source.name}: no line is a valid JSON object")
+    if failure is not None:
+        raise failure
+
+
+def _scan_for_columns(schema: TableSchema, reader: TableReader) -> DataError | None:
+    """Select the columns, reading ahead as long as that finds further ones. Return the error if that fails."""
+    while True:
+        try:
+            select_from(schema, reader)
+        except DataError as error:
+            if not reader.scan_names():
+                return error
+        else:
+            return None
+
+
+def read_batches(
+    source: Source, schema: TableSchema, text_format: TextFormat, warn: Warn
+) -> Iterator[tuple[Batch, Selection]]:
+    """Stream a source's rows, once `resolve_schema` has run."""
+    with source.open(text_format, warn) as reader:
+        if reader.is_empty:
+            return
+        selection = select_from(schema, reader)
+        for batch in reader.read(selection):
+            yield batch, selection
+
+
+def read_selected_columns(
+    sources: Sequence[Source], schema: TableSchema, text_format: TextFormat, warn: Warn
+) -> dict[str, NDArray[Any]]:
+    """Read the columns of a run into memory, from all sources in order.
+
+    Raises:
+        DataError: A row is malformed, there are no rows, or the columns do not match.
+    """
+    tables = []
+    for source in sources:
+        with source.open(text_format, warn, is_streamed=False) as reader:
+            if reader.is_sparse and not schema.is_resolved:
+                resolve_schema(schema, sources, text_format)
+            if not reader.is_empty:
+                tables.append(read_columns(reader, select_from(schema, reader)))
+    return _join_tables(tables, sources)
+
+
+def read_all_columns(
+    sources: Sequence[Source], is_text: TextColumns, text_format: TextFormat, warn: Warn
+) -> dict[str, NDArray[Any]]:
+    """Read every column of the first source into memory, from all sources in order. No column's type is an error.
+
+    Raises:
+        DataError: A row is malformed, there are no rows, or a later source lacks a column.
+    """
+    tables: list[dict[str, NDArray[Any]]] = []
+    for source in sources:
+        with source.open(text_format, warn, is_streamed=False) as reader:
+            if reader.is_empty:
+                continue
+            if tables:
+                columns = list(tables[0]) if reader.is_sparse else match_columns(list(tables[0]), reader.names)
+            else:
+                columns = _scan_all_names(sources, text_format) if reader.is_sparse else list(reader.names)
+            tables.append(read_columns(reader, Selection(columns, is_text=is_text)))
+    return _join_tables(tables, sources)
+
+
+def _scan_all_names(sources: Sequence[Source], text_format: TextFormat) -> list[str]:
+    names: dict[str, None] = {}
+    for source in sources:
+        with source.open(text_format, ignore_warning) as reader:
+            while reader.scan_names():
+                pass
+            names |= dict.fromkeys(reader.names)
+    return list(names)
+
+
+def _join_tables(tables: Sequence[dict[str, NDArray[Any]]], sources: Sequence[Source]) -> dict[str, NDArray[Any]]:
+    if not tables:
+        raise DataError(f"{sources[0].name}: the table has no rows")
+    if len(set(map(len, tables))) > 1:
+        raise DataError("--data: the files have different numbers of columns or arrays; read them one at a time")
+    return concatenate_columns(tables)

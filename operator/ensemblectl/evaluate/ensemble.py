@@ -1,0 +1,428 @@
+"""Evaluates an ensemble's members on held-out data, or on its prediction log."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.planner import Plan
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
+from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.npz import write_npz
+from ensemblectl.client.inference import is_ragged
+from ensemblectl.data.inputs import DataOptions
+from ensemblectl.data.labels import (
+    HeldOutSet,
+    check_zero_based,
+    encode_text_output,
+    evaluated_output,
+    has_class_scores,
+    match_member_spelling,
+    read_held_out,
+    with_item_outputs,
+)
+from ensemblectl.data.readers.formats import import_pyarrow
+from ensemblectl.evaluate.baseline import (
+    Baseline,
+    collect_baseline_arrays,
+    dump_baseline_dependents,
+    read_baseline,
+)
+from ensemblectl.evaluate.commands import EVALUATE, EvaluationRequest
+from ensemblectl.evaluate.items import explain_missing_subsets, predict_items
+from ensemblectl.evaluate.manifest_updates import write_cascade, write_weights
+from ensemblectl.evaluate.rendering import (
+    parse_metric,
+)
+from ensemblectl.evaluate.worst_files import name_worst_files
+from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
+from ensemblectl.local.measured_plans import load_measured_plan
+from ensemblectl.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
+from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemblectl.local.serving import serve_privately
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.messages import format_names, note, warn
+from ensemblectl.predict.run import predict_with_progress
+from ensemblectl.tuning.client import drop_cascade
+from ensemblectl.tuning.search_scope import explain_invalid_cascade
+from ensemblectl.tuning.stored_outputs import recall_outputs
+
+_ROWS_PER_REQUEST = 256
+_Outputs = Mapping[str, Any]
+"""The arrays of the combined outputs by name, and of the members' as `<output>@<member>`."""
+
+
+@dataclass(frozen=True)
+class EvaluateOptions:
+    """What to evaluate an ensemble on, and what to tune."""
+
+    data: Path | str
+    """A data file, or as a string the location of a prediction log."""
+    labels: str | None = None
+    """For a prediction log, a file with request IDs."""
+    reading: DataOptions = field(default_factory=DataOptions)
+    profiles: Sequence[Path] = ()
+    agreement: float | None = None
+    """If this is given, or the manifest sets it, the stages and thresholds of a cascade are tuned."""
+    metric: str | None = None
+    """Replaces the main metric of the output's kind."""
+    target: str | None = None
+    """The output to evaluate, if there are several."""
+    write: bool = False
+    """Whether `write_evaluation` will follow."""
+    baseline: Path | None = None
+    """The manifest that served the log. The evaluated ensemble then predicts the logged requests, and is compared."""
+
+
+@dataclass(frozen=True)
+class _Predictions:
+    """The outputs of an ensemble and its members for held-out rows."""
+
+    held_out: HeldOutSet
+    outputs: _Outputs
+    plan: Plan | None
+    """The source of the members' costs, if they are needed."""
+    seconds: Mapping[str, float] | None = None
+    """Instead of a plan, each member's measured time per row."""
+    baseline: Baseline | None = None
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """The report of an evaluation, and what is needed to write its results into the manifest."""
+
+    name: str
+    report: dict[str, Any]
+    predictions: _Predictions
+    cascade: Cascade | None
+    """The cascade whose thresholds were tuned."""
+    has_undeclared_logits: bool
+
+
+def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
+    """Score an ensemble and each of its members.
+
+    Raises:
+        EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
+    """
+    manifest = read_manifest(file, to_evaluate=True)
+    ensemble = manifest.ensemble
+    spec = with_item_outputs(ensemble.spec)
+    cascade = _requested_cascade(ensemble.spec, options.agreement)
+    metric = _parse_metric_option(options)
+    evaluated = evaluated_output(spec, options.target)
+    _check_output(spec, evaluated, is_chosen=options.target is not None)
+
+    if not keeps_outputs(ensemble.spec):
+        cascade = None
+        predictions, report = _evaluate_items(manifest, evaluated, options)
+    elif isinstance(options.data, Path):
+        held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
+        predictions = _predict_rows(file, ensemble, options.data, options.profiles, held_out)
+        report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
+    elif options.baseline is not None:
+        held_out, baseline = _read_logged_requests(ensemble, evaluated, options.baseline, options)
+        prepared, plan = _plan_without_cascade(file, options.profiles)
+        predictions = _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan, baseline=baseline)
+        report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
+    else:
+        # Only a cascade needs the members' costs, and profiling them would run the models.
+        if not options.write and options.agreement is None:
+            cascade = None
+        predictions, counts = _read_log(ensemble, evaluated, options)
+        if cascade is not None:
+            predictions = replace(predictions, plan=_plan_without_cascade(file, options.profiles)[1])
+        # The log may have been served with other weights than the manifest's.
+        reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
+        report = _evaluate(
+            drop_cascade(ensemble).spec, predictions, cascade, metric, settings={"reweighted": reweighted}
+        )
+        report["log"] = counts
+
+    if predictions.baseline is not None:
+        report["log"] = predictions.baseline.counts
+    if report["nanRows"]:
+        warn(
+            f"{report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
+            "probably from missing input values, and are excluded from all scores"
+        )
+    has_undeclared_logits = _has_undeclared_logits(spec, predictions.held_out, predictions.outputs)
+    return Evaluation(ensemble.metadata.name, report, predictions, cascade, has_undeclared_logits)
+
+
+def write_evaluation(file: Path, evaluation: Evaluation, options: EvaluateOptions) -> None:
+    """Write the fitted weights into the manifest if they are significantly better, and then the tuned cascade.
+
+    Raises:
+        DataError: The results are unfit to be written, or the manifest cannot be edited.
+    """
+    report = evaluation.report
+    if evaluation.has_undeclared_logits:
+        raise DataError(f"--write: {file} is unchanged; set the `kind` of output '{report['output']}' first")
+    has_new_weights = options.labels is not None and write_weights(file, report)
+    if evaluation.cascade is None:
+        return
+    if has_new_weights:  # thresholds depend on the weights
+        spec = drop_cascade(read_manifest(file, to_evaluate=True).ensemble).spec
+        metric = _parse_metric_option(options)
+        report = _evaluate(spec, evaluation.predictions, evaluation.cascade, metric, settings={"reweighted": True})
+    write_cascade(file, report, evaluation.cascade)
+
+
+def _parse_metric_option(options: EvaluateOptions) -> str | None:
+    return None if options.metric is None else parse_metric(options.metric)
+
+
+def _predict_rows(
+    file: Path, ensemble: InferenceEnsemble, data: Path, profiles: Sequence[Path], held_out: HeldOutSet
+) -> _Predictions:
+    """Return the outputs that `optimize` has stored, or else serve the ensemble. Given profiles need a plan."""
+    stored = None if profiles else recall_outputs(drop_cascade(ensemble), data, held_out)
+    if stored is not None:
+        return _Predictions(held_out, stored.outputs, None, stored.seconds)
+    prepared, plan = _plan_without_cascade(file, profiles)
+    return _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan)
+
+
+def _evaluate_items(
+    manifest: Manifest, output: TensorSpec, options: EvaluateOptions
+) -> tuple[_Predictions, dict[str, Any]]:
+    """Evaluate the results of whole items, for transforms that merge the outputs of rows."""
+    spec = manifest.ensemble.spec
+    if options.agreement is not None or (options.write and _has_thresholds(spec.combination.cascade)):
+        raise DataError("cascade: it decides on rows; tune it with `ensemblectl optimize --search cascade`")
+    if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
+        raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
+    baseline: Baseline | None = None
+    if isinstance(options.data, Path):
+        held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
+    elif options.baseline is not None:
+        held_out, baseline = _read_logged_requests(manifest.ensemble, output, options.baseline, options)
+    else:
+        return _evaluate_logged_items(manifest.ensemble, output, options)
+    predictions = _Predictions(*predict_items(manifest, options.profiles, held_out), baseline=baseline)
+    items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
+    scored = with_item_outputs(drop_cascade(manifest.ensemble).spec)
+    return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
+
+
+def _evaluate_logged_items(
+    ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions
+) -> tuple[_Predictions, dict[str, Any]]:
+    """Score the results as they were served. The server has no result of a single member for a merged item."""
+    logged, counts = _read_log(ensemble, output, options)
+    # The runtime scores an ensemble beside its members, so the results also stand in for one member.
+    spec = with_item_outputs(drop_cascade(ensemble).spec)
+    stand_in = spec.members[0].model_copy(update={"shadow": False, "weight": 1.0})
+    copies = {f"{name}@{stand_in.name}": values for name, values in logged.outputs.items()}
+    predictions = replace(logged, outputs={**logged.outputs, **copies})
+    alone = spec.model_copy(update={"members": (stand_in,)})
+    skipped = {"subsetsSkipped": "the log has no results of single members if a transform merges them; use --data"}
+    report = _evaluate(alone, predictions, None, _parse_metric_option(options), settings={"areItems": True, **skipped})
+    disagreement = {"measure": report["disagreement"]["measure"], "pairs": []}
+    return logged, report | skipped | {"members": [], "disagreement": disagreement, "log": counts}
+
+
+def _read_log(
+    ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions
+) -> tuple[_Predictions, Mapping[str, Any]]:
+    """Return the logged predictions that have a label, and the counts of the log's rows."""
+    import_pyarrow()
+    from ensemblectl.data.prediction_log import join_log
+
+    labels = Path(options.labels or "")
+    digests = _find_digests(ensemble.spec)
+    joined = join_log(ensemble, str(options.data), labels, options.reading.text_format, output, digests)
+    return _Predictions(joined.held_out, joined.outputs, None), joined.counts
+
+
+def _read_logged_requests(
+    ensemble: InferenceEnsemble, output: TensorSpec, baseline_file: Path, options: EvaluateOptions
+) -> tuple[HeldOutSet, Baseline]:
+    baseline = read_manifest(baseline_file).ensemble
+    labels = None if options.labels is None else Path(options.labels)
+    return read_baseline(ensemble, output, baseline, str(options.data), labels, options.reading.text_format)
+
+
+def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
+    """Return the digest of each combined member's model file if it is pinned or local, and otherwise None."""
+    members = [member for member in spec.members if not member.shadow]
+    digests = {member.name: member.model.sha256 for member in members}
+    if local := [member for member in members if not member.model.sha256 and member.model.uri.startswith("file://")]:
+        with suppress(RuntimeCommandError):  # the files need not be on this machine
+            digests |= fetch_digests(local)
+    return digests
+
+
+def _plan_without_cascade(file: Path, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    prepared = prepare_planning(file, profiles, to_evaluate=True)
+    prepared = replace(prepared, ensemble=drop_cascade(prepared.ensemble))
+    measured = load_measured_plan(prepared)
+    return prepared, measured.plan if measured else find_best_plans(prepared.problem)[0]
+
+
+def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) -> None:
+    """Check that the output can be evaluated, and name it if there are others to choose from.
+
+    Raises:
+        DataError: The rule changes the output's shape, so its meaning is unknown.
+    """
+    combination = spec.combination.of(output, spec.outputs)
+    shape = combined_spec(output, combination, sum(not member.shadow for member in spec.members)).shape
+    if shape != output.shape and output.kind is not OutputKind.EMBEDDING:
+        raise DataError(
+            f"cannot evaluate output '{output.name}': rule {combination.rule} changes its shape from "
+            f"{list(output.shape)} to {list(shape)}; evaluate a copy of the manifest with another rule"
+        )
+    others = [x.name for x in spec.outputs if x.name != output.name and (x.of is None or (x.is_derived and x.rule))]
+    if others and not is_chosen:
+        note(f"evaluating output '{output.name}'; use --target for {format_names(others)}")
+
+
+def _has_undeclared_logits(spec: EnsembleSpec, held_out: HeldOutSet, result: _Outputs) -> bool:
+    """Warn if a float output without a kind is scored as a regression on 0/1 labels; return whether it has logits."""
+    output, predictions = held_out.output, result[held_out.output.name]
+    if output.kind is not None or not output.datatype.fractions or has_class_scores(spec, output):
+        return False
+    if (targets := held_out.targets(spec, predictions)) is None or not np.isin(targets, (0, 1)).all():
+        return False
+    has_logits = bool(np.nanmin(predictions) < 0 or np.nanmax(predictions) > 1)
+    kind = "Binary" if predictions[0].size == 1 else "MultiLabel"
+    warn(
+        f"all labels are 0 or 1, but output '{output.name}' has no `kind` and is scored as a regression; set "
+        f"`kind: {kind}` and `predictions: {'Logits' if has_logits else 'Probabilities'}` on it, or `kind: Regression`"
+    )
+    return has_logits
+
+
+def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
+    """Return the cascade whose thresholds must be tuned, if any.
+
+    Raises:
+        DataError: The ensemble does not support this cascade.
+    """
+    cascade = spec.combination.cascade
+    if agreement is not None:
+        cascade = (cascade or Cascade()).model_copy(update={"agreement": agreement})
+    if cascade is None or not _has_thresholds(cascade):
+        return None
+    if error := explain_invalid_cascade(spec, cascade):
+        raise DataError(f"--agreement: {error}")
+    under_load = cascade.under_load.agreement if cascade.under_load else 0
+    if cascade.agreement is not None and cascade.agreement <= under_load:
+        raise DataError(
+            f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {under_load:g}"
+        )
+    return cascade
+
+
+def has_tunable_cascade(file: Path) -> bool:
+    """Return whether the manifest declares a cascade with thresholds to tune.
+
+    Raises:
+        ManifestError: The manifest is unreadable or invalid.
+    """
+    return _has_thresholds(read_manifest(file, to_evaluate=True).ensemble.spec.combination.cascade)
+
+
+def _has_thresholds(cascade: Cascade | None) -> bool:
+    return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
+
+
+def _predict_with_members(prepared: PlanningInput, plan: Plan, held_out: HeldOutSet) -> _Outputs:
+    fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+    with serve_privately(prepared, plan) as server:
+        result = predict_with_progress(server, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
+    if missing := result.parameters.get("members_missing"):
+        raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
+    if is_ragged(result.outputs[held_out.output.name]):
+        raise DataError(
+            f"data: the shape of output '{held_out.output.name}' differs between rows; evaluate each size separately"
+        )
+    return result.outputs
+
+
+def _skip_subsets_of_stack(spec: EnsembleSpec) -> dict[str, str]:
+    """Return the setting with which an ensemble of several levels is evaluated only with all its members."""
+    if not is_stacked(spec.inputs):
+        return {}
+    return {"subsetsSkipped": "higher stack levels need the members below them"}
+
+
+def _evaluate(
+    spec: EnsembleSpec,
+    predicted: _Predictions,
+    requested: Cascade | None,
+    metric: str | None,
+    *,
+    settings: Mapping[str, object] = MappingProxyType({}),
+) -> dict[str, Any]:
+    """Return the runtime's report. `settings` are further fields of its request."""
+    held_out = predicted.held_out
+    result = predicted.outputs
+    output = held_out.output
+    dependents = [other for other in spec.outputs if other.of == output.name]
+    combination = spec.combination.of(output, spec.outputs)
+    members = [member for member in spec.members if not member.shadow]
+    predictions = result[output.name]
+    arrays = {"answers": predictions, "members": np.stack([result[f"{output.name}@{m.name}"] for m in members])}
+    if variance := next((other.name for other in dependents if other.kind is OutputKind.VARIANCE), None):
+        arrays["variances"] = result[variance]
+        arrays["memberVariances"] = np.stack([result[f"{variance}@{m.name}"] for m in members])
+    arrays |= collect_baseline_arrays(predicted.baseline, output.name, variance, predictions.shape)
+    if (targets := held_out.targets(spec, predictions)) is not None:
+        arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
+        if has_class_scores(spec, output) and targets.shape == predictions.shape[:-1] and output.scores:
+            check_zero_based(targets, predictions)
+    texts: list[str] = []
+    if output.text:
+        output, arrays, texts = encode_text_output(output, arrays)
+    request: dict[str, Any] = {
+        "output": dump_config(output),
+        "dependents": [dump_config(other) for other in dependents],
+        "baselineDependents": dump_baseline_dependents(predicted.baseline),
+        "metric": metric,
+        "texts": texts,
+        **settings,
+        **_skip_subsets_of_stack(spec),
+        "combination": dump_config(combination),
+        "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted, m.name) for m in members],
+    }
+    if requested is not None:
+        under_load = requested.under_load.agreement if requested.under_load else None
+        request |= {"agreement": requested.agreement or under_load, "eased": under_load}
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "arrays.npz"
+        write_npz(file, arrays)
+        (report,) = run_runtime_command(EVALUATE, parse_request(EvaluationRequest, request | {"arrays": file}))
+    if "cascade" in report and (error := explain_invalid_cascade(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
+        report["cascade"]["refused"] = error
+    name_worst_files(report, held_out.files)
+    return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
+
+
+def _get_costs(predicted: _Predictions, member: str) -> dict[str, Any]:
+    """Return a member's time per row (0 without a plan), its largest batch size, and its time for a single row."""
+    plan = predicted.plan
+    if plan is None:
+        return {"seconds": 0.0 if predicted.seconds is None else predicted.seconds[member]}
+    size, device_type = max((size, device.type) for device, name, size in plan.cells if name == member)
+    known = next(m for m in plan.problem.members if m.name == member)
+    profile = known.profiles.get(device_type) or known.pairs.get(device_type)
+    point = profile.at(1) if profile else None
+    batches = {} if point is None else {"batchSeconds": point.device_seconds, "batchSize": size}
+    return {"seconds": plan.seconds_per_row[member], **batches}

@@ -1,0 +1,1 @@
+"""`ensemblectl export`: converts checkpoints, Keras files and Hugging Face models to ONNX."""

@@ -1,0 +1,1 @@
+"""Runs the work that needs a model library in other processes."""

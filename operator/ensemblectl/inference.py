@@ -1,0 +1,132 @@
+"""Runs an ensemble from Python. `ensemblectl` exports `Ensemble`; see docs/reference/python-api.md."""
+
+from __future__ import annotations
+
+import os
+import threading
+import warnings
+from collections.abc import Mapping, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn, Protocol, Self
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.tables.batches import read_columns
+from ensemble_runtime.tables.parsing import ignore_warning
+from ensemble_runtime.tables.table_schema import TableSchema
+from ensemblectl.client.inference import mask_nan_labels, predict
+from ensemblectl.client.unknown_categories import describe_unknown_categories
+from ensemblectl.data.memory import convert_items, open_rows
+from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
+
+__all__ = ["DataFrame", "Ensemble"]
+
+_Items = Sequence[str | os.PathLike[str] | bytes | NDArray[Any]]
+
+
+class DataFrame(Protocol):
+    """A table that converts to Arrow, such as those of pandas, Polars and pyarrow."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> object:
+        """Export the table."""
+
+
+class Ensemble:
+    """An ensemble that runs in child processes of this one. Create it with `load`; `predict` is thread-safe."""
+
+    def __init__(self, server: OfflineServer) -> None:
+        self._server = server
+
+    @classmethod
+    def load(cls, manifest: str | os.PathLike[str], *, profiles: Sequence[str | os.PathLike[str]] = ()) -> Self:
+        """Plan an ensemble for throughput on this machine, start it, and wait until it is ready.
+
+        Args:
+            manifest: A YAML file with an InferenceEnsemble.
+            profiles: Files with ModelProfiles. Missing profiles are measured and cached.
+
+        Raises:
+            EnsembleError: The manifest, a model or a device is invalid or missing.
+        """
+        return cls(OfflineServer(read_offline_manifest(Path(manifest)), [Path(file) for file in profiles]))
+
+    def predict(
+        self,
+        rows: ArrayLike | _Items | Mapping[str, ArrayLike | _Items] | DataFrame,
+        *,
+        members: bool = False,
+        disagreement: bool = False,
+        include: Sequence[str] = (),
+    ) -> dict[str, NDArray[Any]]:
+        """Return the outputs by name, with one row for each input row.
+
+        Args:
+            rows: An array of shape (rows, ...) for the only input, arrays by input or column name, or a table.
+                For an input that takes files, a list of paths or of `bytes`, or of arrays that may differ in size.
+            members: Also return each member's outputs, as `OUTPUT@MEMBER`.
+            disagreement: Also return the signals `disagreement.*`.
+            include: Also return these outputs, which a transform computes only on request.
+
+        Returns:
+            Results that differ in size, such as the masks of photos, are an array of arrays, and files are `bytes`.
+
+        Raises:
+            EnsembleError: The rows do not match the inputs, a member failed, or the ensemble is closed.
+        """
+        if self._server.is_closed:
+            raise EnsembleError("the ensemble is closed; call Ensemble.load again")
+        model, inputs, ended = self._server.model, self._to_inputs(rows), threading.Event()
+
+        def check_ended(*_: float) -> None:
+            if ended.is_set():
+                raise CancelledError
+
+        # The client runs an event loop, and so may this thread, as in a notebook.
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                response = pool.submit(
+                    predict,
+                    model,
+                    inputs,
+                    rows_per_request=self._server.request_rows,
+                    parameters={"return_members": members, "disagreement": disagreement},
+                    outputs=model.select_outputs(include),
+                    on_progress=check_ended,
+                ).result()
+            finally:
+                ended.set()  # after Ctrl-C, send no further requests
+        unknown_categories = describe_unknown_categories(response.unknown_categories)
+        if unknown_categories:
+            warnings.warn(unknown_categories, stacklevel=2)
+        outputs = response.outputs
+        labels, nan_rows = mask_nan_labels(outputs, model.outputs)
+        if len(nan_rows):
+            warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
+        return {name: np.asarray(values) for name, values in {**outputs, **labels}.items()}
+
+    def _to_inputs(self, rows: Any) -> Mapping[str, NDArray[Any]]:
+        inputs = self._server.model.inputs
+        if self._server.model.takes_files:
+            return convert_items(rows, inputs)
+        reader = open_rows(rows, inputs[0].name)
+        is_whole_inputs = not hasattr(rows, "columns") and set(reader.names) == {tensor.name for tensor in inputs}
+        warn = ignore_warning if is_whole_inputs else partial(warnings.warn, stacklevel=2)
+        schema = TableSchema(inputs, warn=warn, reports_ignored=False)
+        return schema.to_inputs(read_columns(reader, schema.select(reader)))
+
+    def close(self) -> None:
+        """Stop the ensemble's processes. They also stop when this object is collected or this process ends."""
+        self._server.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("an Ensemble cannot be pickled; call Ensemble.load in the worker that uses it")

@@ -1,0 +1,36 @@
+"""Decides which words, such as None and NA, are values of a column instead of nulls. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ensemble_runtime.config import ColumnType
+from ensemble_runtime.config.model_description import SampleColumn
+from ensemble_runtime.tables.parsing import NULL_WORDS
+from ensemblectl.init.decisions import Decisions
+from ensemblectl.init.evidence import Names
+from ensemblectl.init.inputs.column_types import ColumnUse, TypedColumn
+from ensemblectl.messages import format_names
+
+
+def choose_literal_values(
+    column: TypedColumn, uses: Sequence[ColumnUse], data: SampleColumn | None, decisions: Decisions
+) -> Names:
+    """Return the words that some model takes as a value, and report those of `--data` that stay null."""
+    if not column.is_text or column.type not in (ColumnType.STRING, ColumnType.CATEGORY):
+        return ()
+    known = set(NULL_WORDS if column.is_free_text else ())
+    for use in uses:
+        known.update(use.column.categories, use.column.literal_values, use.listed_categories)
+    has_all_categories = all(use.column.categories and not use.listed_categories for use in uses)
+    if data is None or has_all_categories:
+        return tuple(sorted(known & NULL_WORDS))
+    if data.keeps_null_words:
+        known |= data.distinct
+    nulls = (data.distinct & NULL_WORDS) - known
+    if nulls:
+        decisions.add(
+            f"column '{column.name}': in a CSV file, {format_names(sorted(nulls))} is null, as in `pandas.read_csv`; "
+            "override: the input's `literalValues`"
+        )
+    return tuple(sorted(known & NULL_WORDS))

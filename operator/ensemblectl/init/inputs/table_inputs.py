@@ -1,0 +1,183 @@
+"""Builds the inputs of tabular models: one for numbers, one for short strings, and one for long texts. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ensemble_runtime.config import ColumnType, Datatype
+from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
+from ensemble_runtime.tables.columns import find_columns, match_columns
+from ensemblectl.init.decisions import Decisions
+from ensemblectl.init.evidence import Hints, InspectedModel, Names, most_common
+from ensemblectl.init.inputs.column_names import ColumnNames, list_features
+from ensemblectl.init.inputs.column_types import ColumnUse, TypedColumn, decide_column, name_categories
+from ensemblectl.init.inputs.null_words import choose_literal_values
+from ensemblectl.init.tensors import EnsembleTensor, InferredInputs, merge_tensors, with_fields
+from ensemblectl.messages import format_names
+
+_CATEGORY_BYTES = 256
+_HEADROOM = 2
+"""Later values may be this many times as long as the longest known one."""
+_MAX_TEXT_BYTES = 2**24
+_MAX_EXAMPLES = 65536
+_EXAMPLE_ROWS = 3
+
+
+def build_table_inputs(
+    models: Sequence[InspectedModel], names: ColumnNames, hints: Hints, decisions: Decisions
+) -> InferredInputs:
+    """Return inputs with the columns that any model takes.
+
+    Raises:
+        EnsembleError: The models disagree about a column.
+    """
+    columns = []
+    categories: dict[str, dict[str, Names]] = defaultdict(dict)
+    for name, uses in _collect_uses(models, names.per_model).items():
+        data = hints.table.get(name)
+        uses = name_categories(name, uses, data, decisions)
+        column = decide_column(name, uses, data, decisions)
+        columns.append(replace(column, literal_values=choose_literal_values(column, uses, data, decisions)))
+        for use in uses:
+            if use.listed_categories:
+                categories[use.model.file][name] = use.listed_categories
+    tensors = _build_tensors(models, columns)
+    _report_columns(tensors, columns, names.evidence, decisions)
+    order = tuple(name for _, own in tensors for name in (column.name for column in own))
+    subsets = [_select_columns(model, own, order) for model, own in zip(models, names.per_model, strict=True)]
+    for model, own in zip(models, names.per_model, strict=True):
+        if model.inputs[0].takes_any_columns:
+            decisions.add(
+                f"{model.file} does not record its columns, and takes all of --data: {format_names(own)}; leave out "
+                "the target with --labels",
+                is_guess=model.signature.class_name is None,
+            )
+    listed_categories = [categories[model.file] for model in models]
+    return InferredInputs(tuple(tensor for tensor, _ in tensors), [{} for _ in models], subsets, listed_categories)
+
+
+def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) -> dict[str, list[ColumnUse]]:
+    """Return what each model does with each column, in the order of the widest model."""
+    uses: dict[str, list[ColumnUse]] = {name: [] for name in max(per_model, key=len)}
+    for model, names in zip(models, per_model, strict=True):
+        if _matches_by_name(model, names):  # `--columns` may list them in another order
+            names = tuple(match_columns(model.columns, names))
+        for name, column in zip(names, list_features(model), strict=True):
+            uses.setdefault(name, []).append(ColumnUse(model, column))
+    return uses
+
+
+def _matches_by_name(model: InspectedModel, names: Names) -> bool:
+    """Return whether a model's backend finds these columns in any order."""
+    tensor = model.inputs[0]
+    reads_table = bool(tensor.features) or format_info(model.signature.format).is_tabular
+    has_own_names = reads_table and not tensor.takes_any_columns
+    return has_own_names and len(find_columns(model.columns, names)) == len(names)
+
+
+def _select_columns(model: InspectedModel, names: Names, order: Names) -> Names:
+    """Return a member's `columns`, which it needs unless it takes all, and finds them by itself."""
+    takes_all = names == order or (len(names) == len(order) and _matches_by_name(model, names))
+    return () if takes_all else names
+
+
+def _build_tensors(
+    models: Sequence[InspectedModel], columns: Sequence[TypedColumn]
+) -> list[tuple[EnsembleTensor, list[TypedColumn]]]:
+    """Return each input with its columns. All elements of a BYTES input take `maxBytes`, so long ones are apart."""
+    numbers = [column for column in columns if not column.is_text]
+    short = [column for column in columns if column.is_text and not _is_long(column)]
+    long = [column for column in columns if column.is_text and _is_long(column)]
+    tensors = []
+    if numbers:
+        tensors.append((_build_numeric_tensor(models, numbers), numbers))
+    if short:
+        tensor = EnsembleTensor("categories", Datatype.BYTES, (len(short),))
+        tensors.append((with_fields(tensor, maxBytes=_CATEGORY_BYTES), short))
+    if long:
+        size = min(_HEADROOM * max(column.longest for column in long), _MAX_TEXT_BYTES)
+        tensor = EnsembleTensor("text", Datatype.BYTES, (len(long),))
+        tensors.append((with_fields(tensor, maxBytes=size if size > TEXT_BYTES else None), long))
+    return [(_with_columns(tensor, own), own) for tensor, own in tensors]
+
+
+def _is_long(column: TypedColumn) -> bool:
+    return column.is_free_text or _HEADROOM * column.longest > _CATEGORY_BYTES
+
+
+def _build_numeric_tensor(models: Sequence[InspectedModel], columns: Sequence[TypedColumn]) -> EnsembleTensor:
+    numeric = [model for model in models if model.inputs[0].datatype is not Datatype.BYTES]
+    signatures = [model.inputs[0].model_copy(update={"shape": (-1, len(columns)), "examples": ()}) for model in numeric]
+    tensor = merge_tensors(numeric, signatures, most_common(str(x.name) for x in signatures), is_input=True)
+    needs_float64 = any(column.needs_float64 for column in columns)
+    return replace(tensor, datatype=Datatype.FP64) if needs_float64 else tensor
+
+
+def _with_columns(tensor: EnsembleTensor, columns: Sequence[TypedColumn]) -> EnsembleTensor:
+    names = tuple(column.name for column in columns)
+    tensor = with_fields(tensor, columns=names, columnTypes=tuple(column.type for column in columns))
+    literal_values = {column.name: column.literal_values for column in columns if column.literal_values}
+    tensor = with_fields(tensor, literalValues=literal_values or None)
+    if any(_needs_private_examples(column) for column in columns):
+        tensor = with_fields(tensor, publicExamples=False)
+    return replace(tensor, examples=list_examples(columns))
+
+
+def _needs_private_examples(column: TypedColumn) -> bool:
+    """Return whether the server could take the user's values for categories. It never shows the examples of dates."""
+    return column.is_from_sample and column.type not in (ColumnType.DATE, ColumnType.TIMESTAMP)
+
+
+def list_examples(columns: Sequence[TypedColumn]) -> Names:
+    """Return rows of valid values in row-major order, or nothing if any values of the columns' types are valid."""
+    row_count = min(max(len(column.examples) for column in columns), _EXAMPLE_ROWS, _MAX_EXAMPLES // len(columns))
+    return tuple(column.get_example(row) for row in range(row_count) for column in columns)
+
+
+def list_unnamed_examples(features: Sequence[ColumnSignature]) -> Names:
+    """Return the examples of a numeric input without column names."""
+    examples = [() if feature.is_text else feature.examples for feature in features]
+    return list_examples([TypedColumn("", ColumnType.INTEGER, False, examples=own) for own in examples])
+
+
+def _report_columns(
+    tensors: Sequence[tuple[EnsembleTensor, Sequence[TypedColumn]]],
+    columns: Sequence[TypedColumn],
+    evidence: str,
+    decisions: Decisions,
+) -> None:
+    for tensor, own in tensors:
+        listed = format_names(column.name for column in own)
+        if tensor.datatype is Datatype.BYTES:
+            decisions.add(f"input '{tensor.name}': text columns {listed}; evidence: the models' features")
+        else:
+            decisions.add(f"input '{tensor.name}': columns {listed}; evidence: {evidence}; override: --columns A,B,...")
+    if any(column.is_from_sample for column in columns):
+        decisions.add("the inputs' `examples` hold values from --data, on which members are warmed up and profiled")
+    guessed = [f"{column.name} ({column.type})" for column in columns if column.is_guess]
+    if guessed:
+        decisions.add(
+            f"the models do not record the types of {format_names(guessed)}, but run with these; confirm: --data "
+            "SAMPLE.csv",
+            is_guess=True,
+        )
+
+
+def as_table_model(model: InspectedModel) -> InspectedModel:
+    """Return a Python member with one input for each column as a model of one table, which its backend accepts too."""
+    features = []
+    for tensor in model.inputs:
+        datatype = tensor.datatype or Datatype.FP32
+        types = {Datatype.BYTES: ColumnType.STRING, Datatype.BOOL: ColumnType.BOOLEAN}
+        column_type = None if datatype.fractions else types.get(datatype, ColumnType.INTEGER)
+        is_text = datatype is Datatype.BYTES
+        use = FeatureUse.ENCODED if is_text else FeatureUse.NUMBER
+        features.append(ColumnSignature(use=use, type=column_type, is_text=is_text, examples=tensor.examples))
+    is_wide = any(x.datatype in (Datatype.FP64, Datatype.INT32, Datatype.INT64) for x in model.inputs)
+    fields = {"name": "input", "datatype": Datatype.FP64 if is_wide else Datatype.FP32, "examples": ()}
+    table = model.inputs[0].model_copy(update={**fields, "shape": (-1, len(features)), "features": tuple(features)})
+    return model.with_input(table).model_copy(update={"columns": tuple(str(x.name) for x in model.inputs)})

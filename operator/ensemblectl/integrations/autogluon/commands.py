@@ -1,0 +1,49 @@
+"""The actions of `ensemble-runtime autogluon`. The user has allowed pickles."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pydantic import Field
+
+from ensemble_runtime.commands.base import Command, Report
+from ensemble_runtime.config.base import Schema
+from ensemble_runtime.config.member import TensorSpec
+from ensemble_runtime.config.model_description import SampleColumn
+from ensemble_runtime.config.tolerances import Tolerance
+from ensemblectl.verify.commands import DataFile, MemberCheck
+
+
+class PredictorImportRequest(Schema):
+    """Converts a predictor to the files and the spec of an ensemble."""
+
+    predictor: Path
+    folder: Path = Field(description="An empty folder for the derived files.")
+    model: str | None = Field(None, description="The model to serve; by default the best.")
+    table: tuple[SampleColumn, ...] = ()
+
+
+class PredictorCheckRequest(Schema):
+    """Compares served outputs with those of the original predictor."""
+
+    name: str = Field(description="The name of the check in the report.")
+    predictor: Path
+    model: str | None
+    inputs: tuple[TensorSpec, ...] = Field(description="The actions of a request.")
+    data: DataFile
+    served: Path = Field(description="An .npz file with the served outputs.")
+    tolerance: Tolerance
+    is_stacked: bool
+    unserved_rows: tuple[int, ...] = Field((), description="The rows that the server rejects. AutoGluon tries them.")
+
+
+IMPORT_PREDICTOR = Command(
+    "autogluon import",
+    "import a predictor",
+    f"{__package__}.conversion.predictor:import_predictor",
+    PredictorImportRequest,
+    Report,
+)
+CHECK_PREDICTOR = Command(
+    "autogluon verify", "compare with it", f"{__package__}.check:check_predictor", PredictorCheckRequest, MemberCheck
+)

@@ -1,0 +1,5 @@
+"""Writes the manifest for the exports of Ultralytics."""
+
+from ensemblectl.integration_registry import Integration
+
+INTEGRATION = Integration(signature="ensemblectl.integrations.ultralytics.signature:infer_photo_signature")

@@ -1,0 +1,382 @@
+"""Collects the planner's input on this machine (manifest, digests, devices, profiles), and runs the planner."""
+
+from __future__ import annotations
+
+import math
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
+from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.objective import Goal
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.simulated import build_simulated_devices
+from ensemble_operator.manifests.fusion import add_missing_fusion_costs
+from ensemble_operator.manifests.planning_problem import (
+    build_problem,
+    list_required_pair_profiles,
+    list_required_profiles,
+    select_usable_devices,
+)
+from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.planner import Plan, Problem, Progress
+from ensemble_operator.planner.solve import candidates, make_plan
+from ensemble_operator.profiles.table import InterferenceKey, ProfileTable, parse_model_profiles
+from ensemble_runtime.commands.profiling import PairsRequest
+from ensemble_runtime.commands.table import INTERFERENCE
+from ensemble_runtime.config import DeviceKind, Member
+from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.formatting import format_number
+from ensemblectl.data.item_sample import read_item_sample
+from ensemblectl.data.sample import Sample, SampleFile, read_sample
+from ensemblectl.host.client import run_runtime_command
+from ensemblectl.local.devices import count_local_cores, discover_local_devices, merge_cpu_devices
+from ensemblectl.local.models import (
+    apply_length_limits,
+    build_request,
+    check_members,
+    fetch_digests,
+    fetch_missing,
+    restrict_to_working_gpus,
+    warn_about_spec,
+)
+from ensemblectl.local.profile_store import ProfileStore, get_default_root, read_cpu_model
+from ensemblectl.local.profiling import Profiler
+from ensemblectl.local.training.selection import warn_about_versions
+from ensemblectl.local.transform_profiling import load_transform_profile
+from ensemblectl.manifest_file import read_manifest, read_profiles
+from ensemblectl.messages import note, progress
+
+_PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
+_MAX_LATENCY_RATIO = 0.9
+"""Larger CPU sets cost throughput, so they must lower the p99 to this fraction."""
+
+
+def measure_interference(
+    spec: EnsembleSpec, digests: Mapping[str, str], profiles: ProfileTable, plan: Plan, store: ProfileStore
+) -> ProfileTable:
+    """Measure the unknown interference between members that a plan co-locates on physical devices.
+
+    Raises:
+        RuntimeCommandError: A model failed to load or run.
+    """
+    factors: dict[InterferenceKey, float] = {}
+    members = {member.name: member for member in spec.members}
+    wanted = [
+        (device, pair, sizes)
+        for device, pair, sizes in _colocated_pairs(plan)
+        if (device.type, *(digests[name] for name in pair)) not in profiles.interference
+    ]
+    with progress() as bar:
+        task = bar.add_task("profiling pairs", total=len(wanted), detail="", visible=bool(wanted))
+        for device, pair, sizes in wanted:
+            bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
+            fields = dict(build_request(spec, [members[name] for name in pair], digests, device))
+            for record in run_runtime_command(INTERFERENCE, PairsRequest(**fields, batch_sizes=sizes, pairs=(pair,))):
+                one, other = record["digest"], record["other"]
+                factors[device.type, one, other] = factor = min(20.0, max(0.05, record["factor"]))
+                if profile := profiles.get(one, device.type, members[pair[0]].precision.value):
+                    store.save(profile, {other: factor})
+            bar.update(task, advance=1)
+    return ProfileTable({}, factors)
+
+
+def _colocated_pairs(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, int]]]:
+    """Yield each co-located pair of members once per device type, with their median batch sizes."""
+    seen: set[tuple[str, str, str]] = set()
+    folds = {name: fold for fold in plan.problem.folded for name in fold}
+    for device, row in zip(plan.problem.devices, plan.matrix, strict=True):
+        placed = [member for member, batch in zip(plan.problem.members, row, strict=True) if batch]
+        sizes = {member.name: member.profiles[device.type].middle.batch_size for member in placed}
+        for pair in combinations(sorted(sizes), 2):
+            is_fused = pair[1] in folds.get(pair[0], ())
+            if device.kind is not DeviceKind.SIMULATED and (device.type, *pair) not in seen and not is_fused:
+                seen.add((device.type, *pair))
+                yield device, pair, {name: sizes[name] for name in pair}
+
+
+@dataclass(frozen=True)
+class PlanningInput:
+    """An ensemble with its devices and profiles."""
+
+    ensemble: InferenceEnsemble
+    digests: dict[str, str]
+    """Digests by member name; see `Member.digest`."""
+    devices: tuple[Device, ...]
+    """The devices that the ensemble may use."""
+    profiles: ProfileTable
+    row_bytes: int
+    """Maximum row size according to the manifest, before the members' length limits are applied."""
+    is_provisional: bool = False
+    """Whether quick profiles stand in for full ones."""
+    local_cores: int | None = None
+    """With transforms: the cores of this machine."""
+
+    @property
+    def problem(self) -> Problem:
+        """The allocation problem for the planner."""
+        return build_problem(
+            self.ensemble.spec,
+            self.digests,
+            self.devices,
+            self.profiles,
+            pairs=True,
+            folds=True,
+            local_cores=self.local_cores,
+        )
+
+
+def prepare_planning(
+    file: Path | Manifest,
+    profile_files: Sequence[Path],
+    *,
+    refresh: bool = False,
+    to_evaluate: bool = False,
+    quick: bool = False,
+    data: SampleFile | None = None,
+) -> PlanningInput:
+    """Read a manifest, resolve digests and devices, and measure the missing profiles.
+
+    Profiles in the manifest or in `profile_files` take precedence over cached ones. For the Latency objective, the
+    devices include the best size of CPU sets, unless the manifest sets that size or limits the devices.
+
+    Args:
+        file: The manifest, or its file.
+        profile_files: Additional ModelProfile files.
+        refresh: Ignore cached profiles and measure again.
+        to_evaluate: See `load_manifest`.
+        quick: Use quick profiles for members that have none. They are cached separately.
+        data: The rows to profile on. Cached profiles of other rows are replaced.
+
+    Raises:
+        EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
+    """
+    manifest = file if isinstance(file, Manifest) else read_manifest(file, to_evaluate=to_evaluate)
+    spec = manifest.ensemble.spec
+    warn_about_spec(spec)
+    row_bytes = spec.row_bytes
+    documents = (*manifest.profiles, *(p for path in profile_files for p in read_profiles(path)))
+    stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
+    spec, devices = restrict_to_working_gpus(spec, _list_devices(manifest))
+    devices = select_usable_devices(spec, devices)
+    spec, digests = resolve_digests(spec)
+    physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
+    spec = apply_length_limits(spec, digests, physical)
+    ensemble = manifest.ensemble.model_copy(update={"spec": spec})
+    sample = read_sample(ensemble, data) if data else None
+    profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
+    if spec.transforms:
+        transforms = _profile_transforms(ensemble, stated, data, refresh=refresh)
+        profile_on = partial(_add_transforms, profile_on, transforms)
+    is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
+    if spec.objective.goal is Goal.LATENCY and is_open:
+        return _choose_core_sets(devices, profile_on)
+    return profile_on(devices)
+
+
+def _profile_transforms(
+    ensemble: InferenceEnsemble, stated: ProfileTable, data: SampleFile | None, *, refresh: bool
+) -> ProfileTable:
+    items = None if data is None else read_item_sample(ensemble, data)
+    store = _profile_store(ensemble.spec, items)
+    return load_transform_profile(ensemble.spec, stated, store, items, refresh=refresh)
+
+
+def _add_transforms(
+    profile_on: Callable[[tuple[Device, ...]], PlanningInput], transforms: ProfileTable, devices: tuple[Device, ...]
+) -> PlanningInput:
+    """Profile the members on the devices, and add the transforms' profile and the cores that they may use."""
+    prepared = profile_on(devices)
+    return replace(prepared, profiles=prepared.profiles.merge(transforms), local_cores=count_local_cores())
+
+
+def _choose_core_sets(
+    devices: tuple[Device, ...], profile_on: Callable[[tuple[Device, ...]], PlanningInput]
+) -> PlanningInput:
+    """Double the size of the CPU sets for as long as that lowers the predicted latency."""
+    cores = sum(device.kind is DeviceKind.CPU for device in devices)
+    best, chosen = profile_on(devices), 1
+    if cores < 2:
+        return best
+    lowest = _predict_cpu_p99(best)
+    for size in sorted({min(2**power, cores) for power in range(1, cores.bit_length() + 1)}):
+        if lowest == 0:
+            return best
+        trial = profile_on(merge_cpu_devices(devices, size))
+        if (p99 := _predict_cpu_p99(trial)) < _MAX_LATENCY_RATIO * lowest:
+            best, chosen, lowest = trial, size, p99
+        elif lowest < math.inf:
+            break
+    if chosen > 1:
+        note(f"CPU sets of {chosen} cores give the lowest latency; in a cluster, set `devices.cpuCoresPerDevice`")
+    return best
+
+
+def _predict_cpu_p99(prepared: PlanningInput) -> float:
+    """Return the best plan's p99 in seconds: infinite if there is no plan, and 0 if it uses no CPU set."""
+    try:
+        plan = make_plan(prepared.problem)
+    except EnsembleError:  # larger sets may have the memory; otherwise planning reports the error again
+        return math.inf
+    return (plan.p99_seconds or 0.0) if any(device.kind is DeviceKind.CPU for device in plan.devices) else 0.0
+
+
+def _profile_devices(
+    ensemble: InferenceEnsemble,
+    digests: dict[str, str],
+    stated: ProfileTable,
+    row_bytes: int,
+    sample: Sample | None,
+    devices: tuple[Device, ...],
+    *,
+    refresh: bool,
+    quick: bool,
+) -> PlanningInput:
+    """Load or measure the profiles that are not stated; see `prepare_planning`."""
+    spec, physical = ensemble.spec, [device for device in devices if device.kind in _PHYSICAL_KINDS]
+    store, quick_store = _profile_store(spec, sample), _profile_store(spec, sample, "provisional")
+    needed = (*list_required_profiles(spec, digests, physical), *list_required_pair_profiles(spec, digests, physical))
+    # A declared partition profile may apply to any objective; it then overrides the cached one.
+    undeclared = (want for want in needed if want.partition is None or stated.missing([want]))
+    keys = [want.key for want in undeclared]
+    cached = ProfileTable() if refresh else store.load(keys)
+    missing = cached.merge(stated).missing(needed)
+    cached_only = ProfileTable({key: profile for key, profile in cached.profiles.items() if not stated.get(*key)})
+    wanted = add_missing_fusion_costs(spec, digests, physical, missing, cached_only)
+    profiler = Profiler(spec, digests, devices, store, sample)
+    provisional = tuple(want for want in wanted if quick and want.partition is None and not cached_only.get(*want.key))
+    estimates = quick_store.load(want.key for want in provisional)
+    # A quick profile ends early, so it is complete if it has the smallest batch size of every member.
+    smallest = estimates.missing(replace(want, batch_sizes=(min(want.batch_sizes),)) for want in needed)
+    unestimated = [want for want in provisional if want.key in {each.key for each in smallest}]
+    wanted = tuple(want for want in wanted if want not in provisional)
+    unknown = {want.digest for want in (*wanted, *unestimated) if want.batch_sizes}
+    fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
+    measured = replace(profiler, store=quick_store).measure_all(unestimated, quick=True)
+    measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
+    check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
+    if unknown and sample is None:
+        _advise_real_rows(spec)
+    profiles = estimates.merge(cached).merge(measured).merge(stated)
+    return PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
+
+
+def _advise_real_rows(spec: EnsembleSpec) -> None:
+    """Log a note if the cost of a row may depend on its values. An ONNX file may hold trees, or take token IDs."""
+    has_text = any(tensor.text for tensor in spec.inputs)
+    has_tabular_member = any(format_info(member.model.format).is_tabular for member in spec.members)
+    has_images = any(len(tensor.shape) >= 2 for tensor in spec.inputs)
+    if has_text or has_tabular_member or not has_images:
+        note("the inputs were synthetic; trees and text need `ensemblectl profile --data` for an accurate prediction")
+
+
+def with_interference(prepared: PlanningInput) -> PlanningInput:
+    """Add the measured interference between the members that the plan co-locates."""
+    spec, digests, profiles = prepared.ensemble.spec, prepared.digests, prepared.profiles
+    store = _profile_store(spec)
+    measured = measure_interference(spec, digests, profiles, make_plan(prepared.problem), store)
+    return replace(prepared, profiles=measured.merge(profiles))
+
+
+def _profile_store(spec: EnsembleSpec, sample: Sample | None = None, folder: str = "") -> ProfileStore:
+    """Return the profile cache for this CPU model and row size."""
+    return ProfileStore(
+        get_default_root() / folder, read_cpu_model(), spec.row_bytes, sample.digest if sample else None
+    )
+
+
+def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
+    choice = manifest.ensemble.spec.devices
+    kinds = set(_PHYSICAL_KINDS) & set(choice.effective_kinds)
+    tell = note if DeviceKind.GPU in kinds else None
+    local = discover_local_devices(choice.cpu_cores_per_device, tell=tell) if kinds else ()
+    return (*local, *build_simulated_devices(choice.simulated))
+
+
+def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
+    """Return the spec and each member's profile digest, fetching unpinned models to hash them.
+
+    If the profile digest covers more than the file, the file's own digest is pinned in the spec, because it cannot be
+    recovered from the profile digest.
+    """
+    warn_about_versions(spec)  # every command that loads models passes through here
+    unpinned = [member for member in spec.members if member.digest is None]
+    fetched = fetch_digests(unpinned)
+    pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}
+    members = tuple(x if (x := pinned.get(m.name)) and x.digest != x.model.sha256 else m for m in spec.members)
+    spec = pin_transform_files(spec.model_copy(update={"members": members}))
+    return spec, {m.name: m.digest or fetched[m.name] for m in members}
+
+
+def pin_transform_files(spec: EnsembleSpec) -> EnsembleSpec:
+    """Return the spec with the digest of each file of a transform, fetching those that have none."""
+    if not spec.transforms:
+        return spec
+    transforms = []
+    for transform in spec.transforms:
+        files = dict(transform.files or {})
+        unpinned = [Member(name=role, model=file.source) for role, file in files.items() if file.sha256 is None]
+        for role, digest in fetch_digests(unpinned).items():
+            files[role] = files[role].model_copy(update={"sha256": digest})
+        transforms.append(transform.model_copy(update={"files": files or None}))
+    return spec.model_copy(update={"transforms": tuple(transforms)})
+
+
+def pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:
+    """Return a member with the digest of its model file."""
+    return member.model_copy(update={"model": member.model.model_copy(update={"sha256": sha256})})
+
+
+def find_best_plans(
+    problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf
+) -> list[Plan]:
+    """Return the best distinct plans, best first, showing a progress bar.
+
+    Args:
+        problem: The allocation problem.
+        count: The maximum number of plans.
+        anytime: Whether the first Ctrl-C ends the search with the best plans so far instead of aborting.
+        seconds: Time limit, after which the best plans so far are returned.
+
+    Raises:
+        OutOfMemoryError: The members do not fit on the devices.
+    """
+    deadline = time.monotonic() + seconds
+    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(lambda: False) as interrupted:
+        task = bar.add_task("planning", detail="")
+
+        def report(at: Progress) -> None:
+            detail = f"{format_number(at.rate)} rows/s, upper bound {format_number(at.bound)}"
+            bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
+
+        def stop() -> bool:
+            return interrupted() or time.monotonic() >= deadline
+
+        return candidates(problem, count, stop=stop, progress=report)
+
+
+@contextmanager
+def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
+    """Yield a function that reports whether Ctrl-C was pressed; only the second Ctrl-C raises."""
+    interrupted = False
+
+    def handle(*_: Any) -> None:
+        nonlocal interrupted
+        if interrupted:
+            raise KeyboardInterrupt
+        interrupted = True
+        note("stopping the search and using the best plan so far")
+
+    before = signal.signal(signal.SIGINT, handle)
+    try:
+        yield lambda: interrupted
+    finally:
+        signal.signal(signal.SIGINT, before)

@@ -1,0 +1,206 @@
+"""Runs an ensemble privately on this machine, for `ensemblectl score` and the Python API."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+from ensemble_operator.api.manifest import Manifest, update_spec
+from ensemble_operator.api.objective import Objective
+from ensemble_operator.manifests.exposure import configure_shard_serving
+from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
+from ensemble_operator.planner import Plan
+from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
+from ensemble_runtime.config.serving import MAX_DURATION_MS
+from ensemble_runtime.config.sizes import count_short_queue_rows, queue_rows, tensor_bytes
+from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
+from ensemble_runtime.config.verification import VerificationState
+from ensemblectl.client.server import discover_model
+from ensemblectl.local.measured_plans import load_measured_plan
+from ensemblectl.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
+from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
+from ensemblectl.local.runtime_log import LogForwarder
+from ensemblectl.local.serving import RuntimeProcess, find_free_port, local_runtime_config
+from ensemblectl.manifest_file import read_manifest
+
+_HOST = "127.0.0.1"
+_MIN_MEMBER_TIMEOUT_SECONDS = 60
+_CHEAP_ROWS_PER_SECOND, _LARGE_BATCH = 10_000, 1024
+"""The rate per device from which the large batch size is used."""
+_QUEUE_ROWS, _QUEUE_BYTES = 2**15, 2**25
+"""A longer queue for small rows allows fewer, larger requests."""
+
+
+def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
+    """Read a manifest, pin its models, and remove the settings that only suit online traffic.
+
+    A quorum and a cascade's `underLoad` would make results depend on timing, because the queue is always full. Shadows
+    and audits take device time without contributing to a result.
+
+    Args:
+        file: The manifest.
+        cascade: Whether to keep the cascade.
+
+    Raises:
+        EnsembleError: The manifest is invalid, or a model is missing.
+    """
+    return to_offline_manifest(read_manifest(file), cascade=cascade)
+
+
+def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest:
+    """Convert a manifest that has been read; see `read_offline_manifest`."""
+    spec = manifest.ensemble.spec
+    spec, digests = resolve_digests(spec.model_copy(update={"members": tuple(m for m in spec.members if not m.shadow)}))
+    stages, stacking = spec.combination.cascade if cascade else None, spec.combination.model
+    if stages is not None and (stages.under_load or stages.audited):
+        stages = stages.model_copy(update={"under_load": None, "audit": 0.0})
+    if stacking is not None and stacking.sha256 is None:
+        stacking = _pin(stacking, fetch_digests([Member(name="stacking", model=stacking)])["stacking"])
+    if not cascade and spec.transforms:
+        others = tuple(transform for transform in spec.transforms if transform.type != PatchCascadeOptions.type_name)
+        spec = spec.model_copy(update={"transforms": others or None})
+    return update_spec(
+        manifest,
+        members=tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),
+        combination=spec.combination.model_copy(update={"cascade": stages, "model": stacking}),
+        serving=spec.serving.model_copy(update={"quorum": None}),
+        transforms=spec.transforms,
+        objective=Objective(),
+        autoscaling=None,
+    )
+
+
+def _pin(source: ModelSource, digest: str) -> ModelSource:
+    return source.model_copy(update={"sha256": source.sha256 or digest})
+
+
+def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    """Plan as `up` does, and again with larger batches if the rows are small and cheap.
+
+    Profiles omit the time that the gateway and the combiner spend on each batch, which matters for such rows. The
+    larger size needs to be profiled, so it is not tried if the user has given batch sizes or profiles.
+    """
+    prepared = prepare_planning(manifest, profiles)
+    if measured := load_measured_plan(prepared):
+        return prepared, measured.plan
+    plan, spec = _solve(prepared), manifest.ensemble.spec
+    is_given = profiles or manifest.profiles or any("batch_sizes" in m.model_fields_set for m in spec.members)
+    is_small = queue_rows(local_runtime_config(prepared, plan, Listen(), is_binary=True)) >= 8 * _LARGE_BATCH
+    if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
+        return prepared, plan
+    members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
+    prepared = prepare_planning(update_spec(manifest, members=members), profiles)
+    return prepared, _solve(prepared)
+
+
+def _plan_provisionally(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    """Plan as `up` does at its first start, with the same quick profiles."""
+    prepared = prepare_planning(manifest, profiles, quick=True)
+    return prepared, _solve(prepared)
+
+
+def _solve(prepared: PlanningInput) -> Plan:
+    spec = prepared.ensemble.spec
+    problem = replace(prepared.problem, is_offline=True)
+    if problem.queue is not None and spec.serving.queue_rows is None:
+        rows = max(problem.queue.rows, _count_long_queue_rows(estimate_tensor_bytes(spec)))
+        problem = replace(problem, queue=replace(problem.queue, rows=rows))
+    return find_best_plans(problem)[0]
+
+
+def _count_long_queue_rows(row_bytes: int) -> int:
+    return min(_QUEUE_ROWS, _QUEUE_BYTES // row_bytes)
+
+
+def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
+    """Close all other ports, and lift the limits that protect the latency of online clients."""
+    serving, long_queue = config.serving, _count_long_queue_rows(tensor_bytes(config))
+    changes = {
+        "timeout_ms": max(serving.timeout_ms, MAX_DURATION_MS),
+        "member_timeout_ms": 1000 * max(serving.patience, _MIN_MEMBER_TIMEOUT_SECONDS),
+        "queue_rows": serving.queue_rows or max(count_short_queue_rows(config), long_queue),
+        "max_body_mib": max(serving.max_body_mib, Serving().max_body_mib),
+        "max_connection_age_ms": None,
+        "drain_ms": 0,
+        "page": False,
+        "tracing": None,
+    }
+    return config.model_copy(update={"serving": configure_shard_serving(serving).model_copy(update=changes)})
+
+
+def _warn_about_unverified_members(runtime: RuntimeProcess) -> None:
+    """Report the members to which the stored samples do not apply, since the runtime's own warnings are hidden."""
+    cells = runtime.read_statistics()["cells"]
+    unverified = [cell["name"] for cell in cells if cell.get("verification") == VerificationState.UNVERIFIED]
+    for member in sorted({name.partition("@")[0] for name in unverified}):
+        warn_once(
+            f"member '{member}' is unverified: the stored samples do not apply to it; if it has changed, run "
+            "`ensemblectl verify --write` again"
+        )
+
+
+class OfflineServer:
+    """A runtime on a free loopback port. It stops on `close`, on garbage collection, and when this process ends.
+
+    Attributes:
+        spec: The ensemble.
+        plan: The plan that is served.
+        model: The address and metadata for the client.
+        request_rows: The size of a request, such that several fit the queue.
+    """
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        profiles: Sequence[Path],
+        meanwhile: Callable[[], object] = lambda: None,
+        *,
+        quick: bool = False,
+    ) -> None:
+        """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness.
+
+        With `quick`, which suits few rows, members without a profile are measured only briefly.
+        """
+        make_plan = _plan_provisionally if quick else _plan_offline
+        prepared, self.plan = make_plan(manifest, profiles)
+        self.spec = prepared.ensemble.spec
+        fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
+        listen = Listen(host=_HOST, port=find_free_port(_HOST))
+        config = local_runtime_config(prepared, self.plan, listen, is_binary=True)
+        # The runtime dies with the thread that starts it, and the caller's thread may be short-lived.
+        parent = ThreadPoolExecutor(1, "ensemble-runtime")
+        log = LogForwarder()
+        try:
+            runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log=log.descriptor).result()
+        except BaseException:
+            log.close()
+            raise
+        self._stop = weakref.finalize(self, _stop_runtime, runtime, parent, log)
+        try:
+            meanwhile()
+            runtime.wait_until_ready()
+            if config.verification is not None:
+                _warn_about_unverified_members(runtime)
+            self.model = discover_model(runtime.url, config.name)
+            self.request_rows = max(1, self.model.max_rows // 4)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return not self._stop.alive
+
+    def close(self) -> None:
+        """Stop the runtime, and wait for its exit."""
+        self._stop()
+
+
+def _stop_runtime(runtime: RuntimeProcess, parent: ThreadPoolExecutor, log: LogForwarder) -> None:
+    runtime.stop()
+    log.close()
+    parent.shutdown(wait=False)

@@ -1,0 +1,300 @@
+"""Serves a plan on this machine: configures and supervises the runtime process, and benchmarks candidate plans."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Self
+
+from ensemble_operator.manifests.exposure import configure_shard_serving
+from ensemble_operator.manifests.gateway_capacity import count_required_gateways, describe_gateway_bottleneck
+from ensemble_operator.manifests.runtime_config import build_local_config
+from ensemble_operator.planner import Plan
+from ensemble_runtime.commands.table import SERVE
+from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.sizes import shared_memory_bound
+from ensemble_runtime.errors import EnsembleError, PortTakenError
+from ensemble_runtime.util.formatting import format_number
+from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.versions.installed import REPORTED_VARIABLE
+from ensemblectl.client.load_generator import Load, generate_load
+from ensemblectl.client.server import ServedModel, discover_model, get_json, is_ready, restore_examples
+from ensemblectl.errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
+from ensemblectl.host.client import build_command_line
+from ensemblectl.local.devices import count_local_cores
+from ensemblectl.local.models import fetch_missing, members_to_load
+from ensemblectl.local.planning import PlanningInput
+from ensemblectl.messages import note, progress
+
+_POLL_SECONDS = 0.05
+_GRACE_SECONDS = 10.0
+
+_MAX_SHARED_MEMORY_BYTES = 2**30
+"""Limit on the total shared memory when the number of gateways is chosen automatically."""
+_HOST = "127.0.0.1"
+_TRIAL_SECONDS = 5.0
+_MAX_TRIAL_ROWS = 256
+_TRIAL_CONNECTIONS = (4, 64)
+
+
+def _spawn_runtime(
+    log_level: str = "WARNING", updates: Path | None = None, *, postpones_tuning: bool = False, log: int = 2
+) -> subprocess.Popen[bytes]:
+    """Start a runtime that imports its modules, and then reads its configuration from stdin."""
+    command = build_command_line(SERVE, log_level=log_level)
+    return subprocess.Popen(
+        command if updates is None else [*command, "--updates", str(updates)],
+        stdin=subprocess.PIPE,
+        stdout=log,  # in a notebook, `sys.stderr` may have no descriptor
+        stderr=log,
+        env=os.environ | {REPORTED_VARIABLE: "1"} | ({PROVISIONAL_VARIABLE: "1"} if postpones_tuning else {}),
+        process_group=0,
+        preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
+    )
+
+
+@contextmanager
+def prestart_runtime(
+    log_level: str, updates: Path | None, *, postpones_tuning: bool
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start the process for a `RuntimeProcess` early, so that it imports its modules during planning.
+
+    Args:
+        updates: The file that will hold an `Update`.
+        postpones_tuning: Start on the reference models, and switch engines while serving.
+    """
+    with _spawn_runtime(log_level, updates, postpones_tuning=postpones_tuning) as process:
+        try:
+            yield process
+        finally:
+            process.kill()  # it still waits for its configuration if planning has failed
+
+
+class RuntimeProcess:
+    """Context manager that runs `python -m ensemble_runtime serve`.
+
+    The child receives SIGTERM when this process dies for any reason. It has its own process group, so that Ctrl-C
+    reaches only the CLI, which then shuts it down gracefully.
+    """
+
+    def __init__(self, config: RuntimeConfig, *, log: int = 2, process: subprocess.Popen[bytes] | None = None) -> None:
+        """Start the runtime without waiting for readiness. The port must not be 0.
+
+        Args:
+            log: The file descriptor for the runtime's output.
+            process: The result of `prestart_runtime`, instead of a new process.
+        """
+        self._config = config
+        host = config.listen.host
+        scheme = "http" if config.serving.tls is None else "https"
+        self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
+        self._process = process or _spawn_runtime(log=log)
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError), self._process.stdin:  # it exited early; the exit code gives the cause
+            self._process.stdin.write(config.model_dump_json(by_alias=True).encode())
+
+    def __enter__(self) -> Self:
+        """Return the running process."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Stop the runtime."""
+        self.stop()
+
+    def wait_until_ready(self, *, quiet: bool = False, on_loading: Callable[[], None] = lambda: None) -> None:
+        """Wait until every member has a worker, showing the number of ready cells unless `quiet`.
+
+        `on_loading` is called at each poll once a cell has begun to load its model.
+
+        Raises:
+            RuntimeEndedError: The runtime exited first.
+        """
+        total = len(self._config.cells)
+        with progress(quiet=quiet) as bar:
+            task = bar.add_task("loading", total=total, detail=f"0 of {total} cells")
+            while not is_ready(self.url, own=True):
+                if (code := self._process.poll()) is not None:
+                    raise RuntimeEndedError(code)
+                states = _list_cell_states(self.url)
+                if any(state != "Starting" for state in states):
+                    on_loading()
+                ready = states.count("Ready")
+                bar.update(task, completed=ready, detail=f"{ready} of {total} cells")
+                time.sleep(_POLL_SECONDS)
+
+    def wait(self, seconds: float | None = None) -> bool:
+        """Wait for the runtime to exit, and return whether it has.
+
+        Raises:
+            RuntimeEndedError: The exit code is not 0.
+        """
+        with suppress(subprocess.TimeoutExpired):
+            if code := self._process.wait(seconds):
+                raise RuntimeEndedError(code)
+        return self._process.returncode is not None
+
+    def read_statistics(self) -> Any:
+        """Return the model's statistics. The metrics port, if there is one, needs no API key.
+
+        Raises:
+            ServerUnreachableError: The connection failed.
+            ServerRefusedError: The API key is missing or wrong.
+        """
+        port, host = self._config.serving.metrics_port, self.url.partition("://")[2].rpartition(":")[0]
+        return get_json(f"http://{host}:{port}" if port else self.url, "/v2/models/stats", own=True)["model_stats"][0]
+
+    def stop(self) -> None:
+        """Send SIGTERM and wait; kill the runtime after the drain time plus a grace period, or on Ctrl-C."""
+        if self._process.poll() is None:
+            self._process.terminate()
+            try:
+                self._process.wait(self._config.serving.drain_ms / 1000 + _GRACE_SECONDS)
+            except (subprocess.TimeoutExpired, KeyboardInterrupt):
+                self._process.kill()
+                self._process.wait()
+
+
+def require_free_port(host: str, port: int) -> None:
+    """Reject a port that is in use, since the other server could be mistaken for the runtime.
+
+    Raises:
+        PortTakenError: The address is in use or is not local.
+    """
+    try:
+        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+    except OSError as error:
+        raise PortTakenError(f"cannot listen on {host}:{port}: {error.strerror}; choose another --port") from error
+
+
+@contextmanager
+def raise_on_sigterm() -> Iterator[None]:
+    """Turn SIGTERM into a `Terminated` exception in the main thread, so that cleanup code runs."""
+    before = signal.signal(signal.SIGTERM, _raise_terminated)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+class Terminated(BaseException):
+    """The process received SIGTERM."""
+
+
+def _raise_terminated(*_: Any) -> None:
+    raise Terminated
+
+
+def _list_cell_states(url: str) -> list[str]:
+    try:
+        model = get_json(url, "/v2/models/stats", own=True)["model_stats"][0]
+        return [cell["state"] for cell in model["cells"]]
+    except (ServerUnreachableError, ServerRefusedError, LookupError, TypeError):  # it may require an API key
+        return []
+
+
+def local_runtime_config(
+    prepared: PlanningInput, plan: Plan, listen: Listen, *, is_binary: bool = False
+) -> RuntimeConfig:
+    """Build the runtime configuration; unless the manifest sets `gateways`, `count_required_gateways` derives it."""
+    config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
+    needed = count_required_gateways(prepared.ensemble.spec, plan, is_binary=is_binary)
+    if needed == 1 or config.serving.gateways is not None:
+        return config
+    gateways = min(needed, _spare_cores(plan), _MAX_SHARED_MEMORY_BYTES // shared_memory_bound(config))
+    if gateways <= 1:
+        return config
+    return config.model_copy(update={"serving": config.serving.model_copy(update={"gateways": gateways})})
+
+
+def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:
+    """Return a message if the gateways limit the plan's throughput, otherwise None."""
+    gateways = local_runtime_config(prepared, plan, Listen()).serving.gateway_count
+    return describe_gateway_bottleneck(prepared.ensemble.spec, plan, gateways)
+
+
+def _spare_cores(plan: Plan) -> int:
+    """Count the local cores that neither the plan's workers nor the combiner use."""
+    cores = count_local_cores()
+    return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1
+
+
+@dataclass(frozen=True)
+class PlanTrial:
+    """A plan and its throughput as measured on this machine."""
+
+    plan: Plan
+    rate: float
+    """Rows per second; 0 if the trial failed."""
+    failure: str | None = None
+
+
+def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial]:
+    """Benchmark the plans in turn, continuing after a failed trial.
+
+    Raises:
+        EnsembleError: All trials failed; this is the first one's error.
+    """
+    needed = {m.name: m for plan in plans for m in members_to_load(prepared.ensemble, prepared.digests, plan)}
+    fetch_missing(needed.values())
+    with progress() as bar:
+        task = bar.add_task("measuring", total=len(plans), detail="")
+        trials: list[PlanTrial] = []
+        failures: list[EnsembleError] = []
+        for i, plan in enumerate(plans):
+            best = max((trial.rate for trial in trials), default=0.0)
+            so_far = f", best so far {format_number(best)} rows/s" if best else ""
+            bar.update(task, completed=i, detail=f"plan {i + 1} of {len(plans)}{so_far}")
+            try:
+                with serve_privately(prepared, plan, quiet=True) as server:
+                    result = generate_load(server, _choose_saturating_load(server, plan))
+                trials.append(PlanTrial(plan, result.rows_per_second))
+            except EnsembleError as error:
+                note(f"plan {plan.digest}: {error}")
+                failures.append(error)
+                trials.append(PlanTrial(plan, 0.0, str(error)))
+    if len(failures) == len(plans):
+        raise failures[0]
+    return trials
+
+
+@contextmanager
+def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False) -> Iterator[ServedModel]:
+    """Serve a plan on a free loopback port, so that it can run next to a server of the same ensemble.
+
+    Args:
+        prepared: The ensemble and its digests.
+        plan: The plan to serve.
+        quiet: Hide the progress bar.
+    """
+    config = local_runtime_config(prepared, plan, Listen(host=_HOST, port=find_free_port(_HOST)))
+    config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
+    with RuntimeProcess(config) as runtime:
+        runtime.wait_until_ready(quiet=quiet)
+        server = discover_model(runtime.url, prepared.ensemble.metadata.name)
+        yield restore_examples(server, prepared.ensemble.spec)
+
+
+def _choose_saturating_load(server: ServedModel, plan: Plan) -> Load:
+    """Return a load that keeps all workers busy: twice the largest total batch size of any member in flight."""
+    batches = [batch for row in plan.matrix for batch in row]
+    rows = min(max(batches), server.max_rows, _MAX_TRIAL_ROWS)
+    at_once = max(map(sum, zip(*plan.matrix, strict=True)))
+    least, most = _TRIAL_CONNECTIONS
+    return Load(max(least, min(most, math.ceil(2 * at_once / rows))), rows, _TRIAL_SECONDS)
+
+
+def find_free_port(host: str) -> int:
+    """Return a port that is currently free."""
+    with socket.socket() as probe:
+        probe.bind((host, 0))
+        return int(probe.getsockname()[1])

@@ -1,0 +1,1 @@
+"""`ensemblectl optimize`: finds the cheapest precisions, members and cascade."""

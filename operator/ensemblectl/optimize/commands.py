@@ -1,0 +1,32 @@
+"""The subcommand that optimizes an ensemble, with its request."""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from ensemble_runtime.commands.base import CACHE, Command, Report
+from ensemble_runtime.config import TensorSpec
+from ensemblectl.tuning.commands import RecallRequest, SearchScope
+
+
+class OptimizationRequest(RecallRequest):
+    """The input of `optimize`. With `labelled`, the folder also has `truth.npy`."""
+
+    agreement: float = Field(gt=0.5, lt=1)
+    tolerance: float = Field(gt=0, lt=1)
+    max_rows: int | None = Field(None, ge=1)
+    labelled: TensorSpec | None = Field(None, description="The output that the labels belong to.")
+    preview: bool = Field(False, description="Only write the FP32 result of `labelled` for some rows to `preview.npy`.")
+    scope: SearchScope | None = Field(None, description="Without it, only precisions change, and FP32 keeps a cascade.")
+
+
+OPTIMIZE = Command(
+    "optimize",
+    "find the cheapest configuration",
+    "ensemblectl.optimize.optimizer:optimize",
+    OptimizationRequest,
+    Report,
+    (CACHE,),
+    forks=True,
+    emits=True,
+)

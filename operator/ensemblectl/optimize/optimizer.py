@@ -1,0 +1,289 @@
+"""Finds the cheapest way to serve an ensemble whose output still agrees with FP32 on new data.
+
+The rows are split at random. Calibration rows give the INT8 ranges. Search rows give the time and the outputs of each
+variant of each member, and from those a sequence of ever cheaper and less exact configurations. Test rows then decide
+how far along that sequence to go, so a poor sequence can only cost speed.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
+from ensemble_runtime.evaluation.metrics import Array
+from ensemblectl.optimize.commands import OptimizationRequest
+from ensemblectl.tuning.commands import SearchScope
+from ensemblectl.tuning.configurations import Configuration, Option, Simulator
+from ensemblectl.tuning.held_out_test import PASSED, HeldOutTest, Labels, Outcome, choose_step, judge_steps
+from ensemblectl.tuning.joint_search import SearchProblem, order_configurations
+from ensemblectl.tuning.precision import count_test_rows_needed, order_choices, split_rows
+from ensemblectl.tuning.variants import Variant, VariantRunner, measure_own_error
+
+_TEST_SECONDS = 240
+"""Unless the user sets a row limit, the test uses the rows that take this long, or a few times the minimum."""
+_TIE_BREAK = 1e-4
+
+
+def optimize(request: OptimizationRequest, cache: Path, emit: Callable[[object], None]) -> dict[str, Any]:
+    """Return the report with the chosen configuration; `emit` receives progress records.
+
+    Raises:
+        EnsembleError: There are too few rows, or a member cannot be loaded or fails on the data in FP32.
+    """
+    optimization = _Optimization(request, cache, emit)
+    if request.preview:
+        optimization.write_preview()
+        return {}
+    if request.scope is None:
+        return optimization.search_precisions()
+    return optimization.search_jointly(request.scope)
+
+
+class _Optimization:
+    def __init__(self, request: OptimizationRequest, cache: Path, emit: Callable[[object], None]) -> None:
+        """Split the rows, and run the search rows in FP32."""
+        self._request = request
+        self._config = request.config
+        self._rows = split_rows(request.rows, request.agreement, request.max_rows, is_joint=request.scope is not None)
+        self._runner = VariantRunner(self._config, request.folder, cache, emit)
+        self._references = self._runner.measure_references(self._rows["search"])
+        self._variants = [[reference] for reference in self._references]
+        """All variants of each member, for the report."""
+        self._choices = self._variants
+        """The variants to which the indices of a configuration refer."""
+        self._unchanged = Configuration((0,) * len(self._references))
+
+        seconds = [reference.seconds for reference in self._references]
+        self._simulator = Simulator(self._config, self._runner.stacking_model, seconds)
+        self._reference_simulator = self._simulator
+        if request.scope is not None and self._config.combination.cascade is not None:
+            # A cascade that stays spends the same budget as everything else.
+            combination = self._config.combination.model_copy(update={"cascade": None})
+            self._reference_simulator = Simulator(
+                self._config.model_copy(update={"combination": combination}), None, seconds
+            )
+        self._agreement = Agreement(self._config, request.tolerance, self._combine_references(self._rows["search"])[0])
+
+    def write_preview(self) -> None:
+        assert self._request.labelled is not None
+        expected, _ = self._combine_references(self._rows["search"])
+        names = [spec.name for spec in self._config.outputs]
+        np.save(self._request.folder / "preview.npy", expected[names.index(self._request.labelled.name)])
+
+    def search_precisions(self) -> dict[str, Any]:
+        self._try_precisions()
+        expected, loads = self._combine_references(self._rows["search"])
+        options = []
+        for member, (own, load) in enumerate(zip(self._choices, loads, strict=True)):
+            options.append([(load * x.seconds, self._measure_error(expected, member, i)) for i, x in enumerate(own)])
+        steps = [Configuration(choice) for choice in order_choices(options)]
+        self._limit_test_rows(steps, min_multiple=2)
+        return self._report(steps, self._test(steps, measures_all=False))
+
+    def search_jointly(self, scope: SearchScope) -> dict[str, Any]:
+        # 1. Measure the variants that the members may have.
+        if scope.precisions:
+            self._try_precisions()
+        else:
+            self._keep_precisions()
+
+        # 2. Order the configurations. Settings that stay must pass the test first.
+        steps = order_configurations(self._make_problem(scope))
+        keeps_precision = any(own[0] is not full for own, full in zip(self._choices, self._references, strict=True))
+        keeps_settings = keeps_precision or self._config.combination.cascade is not None
+        if keeps_settings:
+            steps.insert(0, self._unchanged)
+
+        # 3. Test them.
+        self._limit_test_rows(steps, min_multiple=3)
+        tests = self._test(steps, measures_all=True)
+        if keeps_settings and tests[0]["verdict"] != PASSED:
+            raise DataError(
+                "--search: the precisions or the cascade that the manifest already has fail the test at an agreement "
+                f"of {self._request.agreement:g}; search them too, or lower --agreement"
+            )
+        report = self._report(steps, tests)
+        # The test has established the target. The bound of a step that was chosen for passing would be too high.
+        if report["chosen"] is not None:
+            report["agreementLowerBound"] = self._request.agreement
+        return report
+
+    def _try_precisions(self) -> None:
+        self._variants = self._runner.measure_variants(
+            self._references, self._rows["calibration"], self._rows["search"]
+        )
+        self._choices = [[variant for variant in own if variant.skipped is None] for own in self._variants]
+
+    def _keep_precisions(self) -> None:
+        for own, member in zip(self._variants, self._runner.members, strict=True):
+            if member.precision is not own[0].member.precision:
+                own.append(self._runner.open_variant(member))
+        self._choices = [own[-1:] for own in self._variants]
+
+    def _make_problem(self, scope: SearchScope) -> SearchProblem:
+        # The calibration rows are not tested, so they can help to search.
+        rows = np.concatenate([self._rows["calibration"], self._rows["search"]])
+        variants = dict.fromkeys([*self._references, *(variant for own in self._choices for variant in own)])
+        self._runner.require(list(variants), rows, "running the other search rows")
+        expected, _ = self._combine_references(rows)
+        is_finite = find_finite_rows(expected)
+        if not is_finite.any():
+            raise DataError("data: the result of every search row is NaN; fill in the missing values")
+        options = {variant: Option(variant.seconds, variant.get_outputs(rows[is_finite])) for variant in variants}
+        return SearchProblem(
+            config=self._config,
+            simulator=self._simulator,
+            agreement=self._agreement,
+            expected=[values[is_finite] for values in expected],
+            references=[options[reference] for reference in self._references],
+            options=[[options[variant] for variant in own] for own in self._choices],
+            min_members=scope.min_members,
+            tunes_cascade=scope.cascade,
+        )
+
+    def _measure_error(self, expected: Outputs, member: int, variant: int) -> float:
+        """Return the error of the combined output if only one member changes. Votes often hide it, which is a tie."""
+        if variant == 0:
+            return 0.0
+        selection = tuple(variant if other == member else 0 for other in range(len(self._references)))
+        actual, _ = self._combine(Configuration(selection), self._rows["search"])
+        own = measure_own_error(self._references[member], self._choices[member][variant], self._rows["search"])
+        return self._agreement.measure_error(expected, actual) + _TIE_BREAK * (own or 0.0)
+
+    def _limit_test_rows(self, steps: Sequence[Configuration], min_multiple: int) -> None:
+        needed = count_test_rows_needed(self._request.agreement)
+        seconds = sum(variant.seconds for variant in {*self._references, *self._list_variants(*steps)})
+        affordable = int(_TEST_SECONDS * len(self._config.devices) / seconds) // needed * needed
+        limit = self._request.max_rows or max(affordable, min_multiple * needed)
+        self._rows["test"] = self._rows["test"][: limit if steps else 0]
+
+    def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[dict[str, Any]]:
+        """Test the steps in order, until the test ends. With `measures_all`, the others are measured too."""
+        if not steps:
+            return []
+        rows = self._rows["test"]
+        self._runner.require(self._references, rows, "testing FP32")
+        labels = None
+        if self._request.labelled is not None:
+            labels = Labels(self._request.labelled, np.load(self._request.folder / "truth.npy")[rows])
+        expected, _ = self._combine_references(rows)
+        test = HeldOutTest(self._config, self._agreement, self._request.agreement, expected, labels)
+        if measures_all:
+            self._runner.measure(self._list_variants(*steps), rows, "testing the other precisions")
+
+        @functools.cache
+        def measure_step(index: int) -> Outcome | None:
+            return self._test_step(test, steps[index], f"testing candidate {index + 1} of {len(steps)}")
+
+        verdicts = judge_steps(map(measure_step, range(len(steps))), self._request.agreement)
+        results = []
+        for index in range(len(steps)):
+            is_tested = index < len(verdicts)
+            result = {"verdict": verdicts[index] if is_tested else "untested"}
+            outcome = measure_step(index) if is_tested or measures_all else None
+            results.append(result if outcome is None else result | outcome.describe())
+        return results
+
+    def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> Outcome | None:
+        variants = self._list_variants(step)
+        has_failed = any(variant.skipped for variant in variants)
+        if has_failed or self._runner.measure(variants, self._rows["test"], activity):
+            return None
+        return test.measure(step, self._combine(step, self._rows["test"])[0])
+
+    def _list_variants(self, *steps: Configuration) -> list[Variant]:
+        """Return the distinct variants of some configurations; for one, in the order of its members."""
+        variants = (self._choices[member][variant] for step in steps for member, variant in step.kept.items())
+        return list(dict.fromkeys(variants))
+
+    def _combine(self, step: Configuration, rows: Array) -> tuple[Outputs, Array]:
+        return self._simulator.combine(step, [variant.get_outputs(rows) for variant in self._list_variants(step)])
+
+    def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
+        return self._reference_simulator.combine(self._unchanged, [x.get_outputs(rows) for x in self._references])
+
+    def _report(self, steps: Sequence[Configuration], tests: Sequence[dict[str, Any]]) -> dict[str, Any]:
+        _, loads = self._combine_references(self._rows["test" if steps else "search"])
+        full = _describe_cost(self._references, loads)
+        candidates = []
+        for step, test in zip(steps, tests, strict=True):
+            candidate = self._describe_step(step, "test" if "agreement" in test else "search")
+            candidates.append(candidate | {"speedup": full["secondsPerRow"] / candidate["secondsPerRow"]} | test)
+
+        best = choose_step([test["verdict"] for test in tests])
+        chosen = self._references
+        result = full | {"speedup": 1.0, "agreement": 1.0, "agreementLowerBound": 1.0}
+        if best is not None:
+            chosen = self._list_variants(steps[best])
+            result = {k: v for k, v in candidates[best].items() if k not in ("precisions", "verdict", "rows")}
+        elif tests and "metric" in tests[0]:
+            result["metric"] = tests[0]["metric"] | {"optimized": tests[0]["metric"]["fp32"]}
+        return {
+            **self._describe_terms(),
+            **result,
+            "fp32SecondsPerRow": full["secondsPerRow"],
+            "fp32MemoryBytes": full["memoryBytes"],
+            "members": [_describe_member(own, chosen) for own in self._variants],
+            "candidates": candidates,
+            "chosen": best,
+        }
+
+    def _describe_terms(self) -> dict[str, Any]:
+        measures = {spec.name: select_measure(self._config, spec) for spec in self._config.outputs}
+        unknown = {x.member.name: x.results.unknown_categories for x in self._references if x.results is not None}
+        return {
+            "rows": {"given": self._request.rows} | {name: len(rows) for name, rows in self._rows.items()},
+            "targetAgreement": self._request.agreement,
+            "confidence": CONFIDENCE,
+            "tolerance": self._request.tolerance,
+            "measures": {name: measure for name, measure in measures.items() if measure},
+            "unknownCategories": {name: counts for name, counts in unknown.items() if counts},
+        }
+
+    def _describe_step(self, step: Configuration, rows: str) -> dict[str, Any]:
+        variants = self._list_variants(step)
+        _, loads = self._combine(step, self._rows[rows])
+        description = {"precisions": {x.member.name: x.name for x in variants}} | _describe_cost(variants, loads)
+        if step.stages:
+            load_of = dict(zip(step.kept, loads.tolist(), strict=True))
+            description["cascade"] = {
+                "stages": self._simulator.name_stages(step),
+                "thresholds": step.thresholds,
+                "thresholdsOf": step.certainty.value,
+                "reached": [round(load_of[stage[0]], 4) for stage in step.stages],
+            }
+        return description
+
+
+def _describe_cost(variants: Sequence[Variant], loads: Array) -> dict[str, Any]:
+    """Return the device time per row, in a cascade for the rows that reach each member, and the memory."""
+    seconds = float(loads @ [variant.seconds for variant in variants])
+    return {"secondsPerRow": seconds, "memoryBytes": sum(variant.memory_bytes for variant in variants)}
+
+
+def _describe_member(variants: Sequence[Variant], chosen: Sequence[Variant]) -> dict[str, Any]:
+    """Describe a member's variants, and the chosen one. Its `variant` is None if it is dropped."""
+    own = next((variant for variant in variants if variant in chosen), None)
+    member = (own or variants[0]).member
+    return {
+        "name": member.name,
+        "variant": None if own is None else own.name,
+        "precision": member.precision.value,
+        "calibration": member.calibration,
+        "variants": [_describe_variant(variant) for variant in variants],
+    }
+
+
+def _describe_variant(variant: Variant) -> dict[str, Any]:
+    description: dict[str, Any] = {"name": variant.name}
+    if variant.results is not None:
+        description |= {"secondsPerRow": variant.seconds, "memoryBytes": variant.memory_bytes}
+    if variant.skipped:
+        description["skipped"] = variant.skipped
+    return description

@@ -1,0 +1,1 @@
+"""`ensemblectl partition`: shows how a model would be split over two devices."""

@@ -1,0 +1,50 @@
+"""The conformance check of an integration."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+from ensemble_operator.api.manifest import load_manifest
+from ensemble_runtime.config.transforms.registry import list_transform_types
+from ensemblectl.data.file_layout import FileLayout
+from ensemblectl.init.evidence import Hints
+from ensemblectl.init.importers.base import Importer
+from ensemblectl.init.importers.registry import find_importer
+from ensemblectl.init.imports import import_ensembles
+from ensemblectl.init.manifest import render_spec
+from ensemblectl.integration_registry import load_hook
+
+
+def check_integration(name: str, saved: Path | None = None) -> None:
+    """Check the hooks of a registered integration. It starts no server; test a reference with `ensemblectl verify`.
+
+    Args:
+        saved: A file or folder for the importer to convert. It is trusted to run code.
+
+    Raises:
+        AssertionError: The integration violates its contract.
+        EnsembleError: A hook cannot be loaded, the import fails, or its manifest is invalid.
+    """
+    importer = load_hook("importer", name)
+    reference = load_hook("reference", name)
+    layout = load_hook("layout", name)
+    evaluator = load_hook("evaluator", name)
+    assert importer is None or isinstance(importer, Importer), "the importer must be an Importer"
+    assert reference is None or callable(reference), "the reference must be a function"
+    assert layout is None or isinstance(layout, FileLayout), "the layout must be a FileLayout"
+    assert evaluator is None or callable(evaluator), "the evaluator must be a function"
+    if reference or layout or evaluator:
+        assert name in list_transform_types(), f"the hooks never apply, because no transform has the type {name}"
+
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = Path(scratch)
+        for path in (folder, folder / "missing"):
+            assert importer is None or not importer.recognize(path), "the importer recognizes an unrelated path"
+        if saved is None:
+            return
+        assert importer is not None and find_importer(saved) is importer, f"`init` does not choose it for {saved}"
+        with import_ensembles([str(saved)], folder, Hints(allow_pickle=True), options=()) as imports:
+            assert all(Path(file).is_file() for file in imports.arguments), "the importer returns a missing file"
+            if imports.ensemble is not None:
+                load_manifest(render_spec("imported", imports.ensemble.spec), folder=scratch)

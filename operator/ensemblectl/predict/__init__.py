@@ -1,0 +1,1 @@
+"""`ensemblectl predict`: sends rows to a server, and summarizes the responses."""

@@ -1,0 +1,187 @@
+"""Sends the rows of a file to a running ensemble."""
+
+from __future__ import annotations
+
+import glob
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.errors import DataError
+from ensemblectl.client.inference import (
+    Arrays,
+    InferenceResult,
+    RequestSender,
+    is_ragged,
+    mask_nan_labels,
+    merge_responses,
+    predict,
+    validate_inputs,
+)
+from ensemblectl.client.results import is_detection, stack_items, to_box_table
+from ensemblectl.client.server import ServedModel, resolve_server
+from ensemblectl.client.unknown_categories import describe_unknown_categories
+from ensemblectl.data.file_layout import Item
+from ensemblectl.data.files import STDIN, TABLE_SUFFIXES, find_sources, save_outputs
+from ensemblectl.data.inputs import DataOptions, read_inputs
+from ensemblectl.data.items import list_items, to_file_inputs
+from ensemblectl.messages import format_names, progress, warn
+from ensemblectl.predict.destination import ResultDestination
+
+
+@dataclass(frozen=True)
+class PredictOptions:
+    """How the rows are read and requested, and where their outputs go."""
+
+    reading: DataOptions = field(default_factory=DataOptions)
+    rows_per_request: int = 256
+    parameters: Mapping[str, object] = field(default_factory=dict)
+    include: Sequence[str] = ()
+    """Outputs that are computed only on request."""
+    save: Path | None = None
+    """A file, or a folder for outputs that are stored as one file for each item."""
+
+
+@dataclass(frozen=True)
+class Predictions:
+    """The outputs for all good rows of a file."""
+
+    server: ServedModel
+    outputs: Arrays
+    names: Sequence[str]
+    """The name of each row, if rows are files."""
+    parameters: Mapping[str, object]
+    """The parameters of the responses."""
+    errors: Mapping[str, str] = field(default_factory=dict)
+    """The reason why each bad item has no outputs."""
+
+    def save(self, file: Path) -> None:
+        """Write the outputs. Except in NumPy files, detections become one line for each box.
+
+        Raises:
+            DataError: The format does not suit the outputs, or the file cannot be written.
+        """
+        has_only_boxes = all(is_detection(name, self.server) for name in self.outputs)
+        if has_only_boxes and file.suffix.lower() in TABLE_SUFFIXES:
+            save_outputs(file, *to_box_table(self.outputs, self.server, self.names))
+        else:
+            save_outputs(file, self.outputs, self.names)
+
+
+def predict_file(address: str, port: int, data: Path, options: PredictOptions) -> Predictions:
+    """Run inference on a file or a folder, and save the outputs if requested. For `address`, see `resolve_server`.
+
+    Raises:
+        EnsembleError: The data cannot be read, or the server is unreachable or returned an error.
+    """
+    if data != STDIN and not data.exists() and not glob.has_magic(str(data)):
+        raise DataError(f"{data}: No such file or directory")
+    server = resolve_server(address, port)
+    items = list_items([str(data)], server, options.reading)
+    if items is not None:
+        return _predict_items(server, to_file_inputs(items, server), items, options)
+    arrays, names = read_inputs(find_sources(data), server, options.reading)
+    if server.file_outputs:
+        inputs, rows = validate_inputs(server, arrays)
+        items = [Item(name, name, ()) for name in names or map(str, range(rows))]
+        return _predict_items(server, inputs, items, options)
+
+    outputs = server.select_outputs(options.include)
+    result = predict_with_progress(server, arrays, options.rows_per_request, options.parameters, outputs)
+    for name, values in result.outputs.items():
+        if is_ragged(values):
+            raise DataError(f"data: the shape of output '{name}' differs between rows; use the Python API")
+    predictions = _collect(server, result, names, {})
+    if options.save is not None:
+        predictions.save(options.save)
+    return predictions
+
+
+def _predict_items(server: ServedModel, inputs: Arrays, items: Sequence[Item], options: PredictOptions) -> Predictions:
+    """Send each item on its own. Large results are written or summarized as they arrive."""
+    has_member_outputs = any(options.parameters.values())
+    destination = ResultDestination(server, items, options.save, options.include, has_member_outputs=has_member_outputs)
+    results: dict[int, InferenceResult] = {}
+    errors: dict[int, str] = {}
+
+    def keep_result(row: int, result: InferenceResult) -> None:
+        results[row] = replace(result, outputs=destination.reduce(items[row], result.outputs))
+
+    with show_row_progress() as on_progress:
+        sender = RequestSender(server, inputs, options.parameters, server.select_outputs(options.include), on_progress)
+        sender.send([slice(row, row + 1) for row in range(len(items))], keep_result, errors.__setitem__)
+    if not results:
+        raise DataError(f"no item could be predicted: {items[0].name}: {errors[0]}")
+
+    good_rows = sorted(results)
+    result = merge_responses([results[row] for row in good_rows], partial(stack_items, server=server))
+    _warn_about_unknown_categories(result)
+    bad_items = {items[row].name: errors[row] for row in sorted(errors)}
+    predictions = _collect(server, result, [items[row].name for row in good_rows], bad_items)
+    if destination.table is not None:
+        predictions.save(destination.table)
+    return predictions
+
+
+def _collect(
+    server: ServedModel, result: InferenceResult, names: Sequence[str], errors: Mapping[str, str]
+) -> Predictions:
+    if result.parameters.get("partial"):
+        warn(f"partial responses; missing members: {result.parameters.get('members_missing', 'unknown')}")
+    outputs = mask_labels_of_nan_rows(result.outputs, server.outputs, names)
+    return Predictions(server, outputs, names, result.parameters, errors)
+
+
+@contextmanager
+def show_row_progress() -> Iterator[Callable[[float, int], None]]:
+    """Show a progress bar, and yield the callback that the client updates it with."""
+    with progress() as bar:
+        task = bar.add_task("predicting", detail="")
+
+        def report(done: float, total: int) -> None:
+            bar.update(task, completed=done, total=total, detail=f"{int(done)} of {total} rows, {done / total:.0%}")
+
+        yield report
+
+
+def predict_with_progress(
+    server: ServedModel,
+    arrays: Arrays,
+    rows_per_request: int,
+    parameters: Mapping[str, object],
+    outputs: Sequence[str] = (),
+) -> InferenceResult:
+    """Run `predict` with a progress bar, and warn about unknown categories."""
+    with show_row_progress() as on_progress:
+        result = predict(
+            server,
+            arrays,
+            rows_per_request=rows_per_request,
+            parameters=parameters,
+            outputs=outputs,
+            on_progress=on_progress,
+        )
+    _warn_about_unknown_categories(result)
+    return result
+
+
+def _warn_about_unknown_categories(result: InferenceResult) -> None:
+    warning = describe_unknown_categories(result.unknown_categories)
+    if warning:
+        warn(warning)
+
+
+def mask_labels_of_nan_rows(outputs: Arrays, specs: Mapping[str, TensorSpec], names: Sequence[str] = ()) -> Arrays:
+    """Warn about the rows whose result is NaN, and return the outputs with the labels of those rows masked."""
+    masked, rows = mask_nan_labels(outputs, specs)
+    if not len(rows):
+        return outputs
+    listed = format_names(names[row] if names else str(row) for row in rows.tolist())
+    warn(
+        f"the result is NaN for {len(rows):,} of {len(next(iter(outputs.values()))):,} rows"
+        f"{', which get no label' if masked else ''} (rows {listed}); check them for missing values"
+    )
+    return {**outputs, **masked}

@@ -1,0 +1,82 @@
+"""Validates the destination of a push, and uploads bundles to it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Protocol
+
+from rich.filesize import decimal
+
+from ensemble_runtime.util.filesystems import BUCKET_SCHEMES
+from ensemble_runtime.util.registry_logins import REPOSITORY_PATTERN, is_loopback
+from ensemblectl.messages import note, note_if_no_tty, progress, warn
+from ensemblectl.push.buckets import Bucket
+from ensemblectl.push.files import Bundle, LocalFile, Progress
+
+_BUCKET = rf"(({'|'.join(BUCKET_SCHEMES)})://|abfss?://[\w-]+@)\w[\w.-]*"
+_FOLDER = r"/(?!\.+(/|$))[\w.=+@ -]+"
+_MAX_LENGTH = 512
+
+
+class _Store(Protocol):
+    def store(self, bundle: Bundle, progress: Progress) -> str: ...
+
+
+def parse_destination(text: str) -> str:
+    """Return a destination without its trailing slash.
+
+    Raises:
+        ValueError: It is invalid. The message does not quote it, because it may hold a password.
+    """
+    uri = text.rstrip("/")
+    if len(uri) > _MAX_LENGTH:
+        raise ValueError(f"got {len(uri)} characters, expected at most {_MAX_LENGTH}")
+    if uri.startswith("oci://"):
+        if not re.fullmatch(REPOSITORY_PATTERN, uri):
+            raise ValueError("expected oci://HOST/REPOSITORY in lowercase, without a tag: files are stored by digest")
+    elif not re.fullmatch(f"{_BUCKET}({_FOLDER})*", uri):
+        raise ValueError(
+            "expected s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or oci://HOST/REPOSITORY, "
+            "without credentials, wildcards or a query"
+        )
+    return uri
+
+
+def upload_bundles(bundles: Iterable[Bundle], destination: str) -> dict[Bundle, str]:
+    """Upload the files that the destination lacks, and return the URI of each bundle.
+
+    Raises:
+        StorageError: The destination is unreachable, or rejects a request.
+        DigestMismatchError: A local file has changed, or a stored one is damaged.
+    """
+    store = _open_store(destination)
+    uploaded: set[LocalFile] = set()
+    with progress() as bar:
+        task = bar.add_task("uploading", total=None, detail="")
+
+        def show_progress(file: LocalFile, sent: int) -> None:
+            detail = f"{file.name} ({decimal(file.size)})"
+            if sent == 0:
+                uploaded.add(file)
+                note_if_no_tty(f"uploading {detail}")
+            bar.update(task, completed=sent, total=file.size, detail=detail)
+
+        uris = {bundle: store.store(bundle, show_progress) for bundle in dict.fromkeys(bundles)}
+
+    files = {file for bundle in uris for file in bundle.files}
+    size = decimal(sum(file.size for file in uploaded))
+    skipped = "; it already has the others" if uploaded != files else ""
+    note(f"uploaded {len(uploaded)} of {len(files)} files ({size}) to {destination}{skipped}")
+    return uris
+
+
+def _open_store(destination: str) -> _Store:
+    if not destination.startswith("oci://"):
+        return Bucket(destination)
+    from ensemblectl.push.registry import Repository  # needs the extra `oci`
+
+    host = destination.split("/")[2]
+    if is_loopback(host):
+        warn(f"in a pod, {host} is the pod itself; push to an address at which pods reach the registry")
+    return Repository(destination)

@@ -1,0 +1,110 @@
+"""Builds and pushes an image with Docker, Podman or Buildah.
+
+Builds are not reproducible, so an image is tagged with the hash of its context, and built only if the registry lacks
+that tag. A retrained ensemble thus keeps its image, and can be updated in place.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.registry_logins import REPOSITORY_PATTERN, is_plain_http
+from ensemblectl.choices import ImageBuilder
+from ensemblectl.messages import note
+from ensemblectl.push.images.context import BuildContext, hash_context, write_context
+
+_PROBE_SECONDS = 30
+_STANDARD_ERROR = 2
+
+
+class ImageBuildError(EnsembleError):
+    """An image cannot be built or pushed."""
+
+
+def parse_reference(reference: str) -> tuple[str, str | None]:
+    """Return the repository with its host, and the tag.
+
+    Raises:
+        ValueError: It names no registry, which each builder would complete differently, or is invalid.
+    """
+    match = re.fullmatch(rf"{REPOSITORY_PATTERN}(:(?P<tag>\w[\w.-]{{0,127}}))?", f"oci://{reference}", re.ASCII)
+    if match is None or not re.match(r"\w.*[.:]|localhost$", match["host"]):
+        raise ValueError("expected HOST/REPOSITORY with an optional tag, such as registry.example.com/team/runtime")
+    return f"{match['host']}/{match['repository']}", match["tag"]
+
+
+def provide_image(context: BuildContext, reference: str, platform: str, builder: ImageBuilder | None) -> str:
+    """Build and push an image unless the registry has it, and return its reference by digest.
+
+    Raises:
+        ImageBuildError: There is no builder, or it failed.
+        StorageError: The registry is unreachable, or rejects the login.
+    """
+    from ensemblectl.push.registry import Repository  # needs the extra `oci`
+
+    name, user_tag = parse_reference(reference)
+    repository = Repository(f"oci://{name}")
+    tag = f"env-{hash_context(context, platform)}"
+    image = f"{name}:{tag}"
+
+    digest = repository.find_image(tag)
+    if digest is None:
+        builder = _find_builder([builder] if builder else list(ImageBuilder))
+        _build_image(builder, context, image, platform)
+        _push_image(builder, image)
+        digest = repository.find_image(tag)
+    else:
+        note(f"the registry already has {image}")
+    if digest is None:
+        raise ImageBuildError(f"--build-image: the registry lacks {image} after the push; check {builder}'s mirrors")
+
+    if user_tag is not None and repository.find_image(user_tag) != digest:
+        repository.tag_image(digest, user_tag)
+    return f"{name}@{digest}"
+
+
+def _find_builder(candidates: Sequence[ImageBuilder]) -> ImageBuilder:
+    """Return the first builder that works. A client may be installed without a running engine."""
+    for builder in candidates:
+        with suppress(OSError, subprocess.SubprocessError):
+            subprocess.run([builder, "info"], capture_output=True, check=True, timeout=_PROBE_SECONDS)
+            return builder
+    causes = [f"`{name} info` fails" if shutil.which(name) else f"{name} is not installed" for name in candidates]
+    raise ImageBuildError(
+        f"--build-image: {', '.join(causes)}; install or start a builder, or pass --build-context to build elsewhere"
+    )
+
+
+def _build_image(builder: ImageBuilder, context: BuildContext, image: str, platform: str) -> None:
+    options = ["--platform", platform, "--tag", image]
+    if builder is ImageBuilder.BUILDAH:
+        options.append("--layers")  # the others cache layers by default
+    if os.environ.get("PIP_INDEX_URL"):
+        options += ["--build-arg", "PIP_INDEX_URL"]  # without the value, which may hold a password
+    note(f"building {image} for {platform} with {builder}")
+    with tempfile.TemporaryDirectory(prefix="ensemble-image-") as folder:
+        write_context(context, Path(folder))
+        remedy = "see its output above; behind a mirror, set PIP_INDEX_URL and --base-image"
+        _run_builder([builder, "build", *options, folder], remedy)
+
+
+def _push_image(builder: ImageBuilder, image: str) -> None:
+    host = image.partition("/")[0]
+    # Docker has no such option: its daemon lists the insecure registries.
+    options = ["--tls-verify=false"] if is_plain_http(host) and builder is not ImageBuilder.DOCKER else []
+    _run_builder([builder, "push", *options, image], f"run `{builder} login {host}` as a user who may push to it")
+
+
+def _run_builder(command: Sequence[str], remedy: str) -> None:
+    # Standard output is reserved for the manifest.
+    exit_code = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=_STANDARD_ERROR).returncode
+    if exit_code != 0:
+        raise ImageBuildError(f"--build-image: `{' '.join(command[:2])}` exited with {exit_code}; {remedy}")

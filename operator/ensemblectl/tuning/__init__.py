@@ -1,0 +1,1 @@
+"""The trials and searches that `evaluate` and `optimize` share."""

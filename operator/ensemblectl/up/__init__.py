@@ -1,0 +1,1 @@
+"""`ensemblectl up`: serves a manifest on this machine."""

@@ -1,0 +1,105 @@
+"""Serves a manifest on this machine until the process is interrupted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+from ensemble_operator.planner import Plan
+from ensemble_runtime.config import Listen, RuntimeConfig
+from ensemblectl.data.sample import SampleFile
+from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
+from ensemblectl.local.measured_plans import load_measured_plan
+from ensemblectl.local.models import fetch_missing, members_to_load
+from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemblectl.local.serving import (
+    RuntimeProcess,
+    Terminated,
+    local_runtime_config,
+    prestart_runtime,
+    raise_on_sigterm,
+    require_free_port,
+)
+from ensemblectl.messages import format_names, note
+from ensemblectl.up.startup_times import Stage, StartupTimer
+from ensemblectl.up.watching import ManifestWatcher, create_update_file
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """What is served."""
+
+    plan: Plan
+    measured_rate: float | None
+    """The plan's rows per second, if `plan --measure` cached it."""
+    config: RuntimeConfig
+    is_provisional: bool
+    startup_seconds: Mapping[Stage, float] = field(default_factory=dict)
+
+
+def serve_manifest(
+    file: Path,
+    listen: Listen,
+    profiles: Sequence[Path],
+    *,
+    verbose: bool,
+    quick: bool,
+    data: SampleFile | None,
+    watch: bool,
+    on_planned: Callable[[Deployment], None],
+    on_ready: Callable[[Deployment, str], None],
+) -> None:
+    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit. `on_ready` also receives the server's URL.
+
+    With `quick`, missing profiles are only estimated, and engines are tuned while the server runs. With `watch`,
+    changes of the manifest are applied live.
+
+    Raises:
+        EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
+    """
+    timer = StartupTimer()
+    timer.end(Stage.IMPORTS)
+    require_free_port(listen.host, listen.port)
+    with (
+        raise_on_sigterm(),
+        suppress(Terminated),
+        create_update_file() if watch else nullcontext() as updates,
+        prestart_runtime("INFO" if verbose else "WARNING", updates, postpones_tuning=quick) as process,
+    ):
+        prepared = prepare_planning(file, profiles, quick=quick, data=data)
+        timer.end(Stage.PROFILING)
+        deployment = _plan_deployment(prepared, listen)
+        on_planned(deployment)
+        timer.end(Stage.PLANNING)
+        plan = deployment.plan
+        fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+        watcher = None if updates is None else ManifestWatcher(file, prepared, plan, deployment.config, updates)
+        with RuntimeProcess(deployment.config, process=process) as runtime:
+            runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
+            timer.end(Stage.LOADING)
+            note(timer.describe())
+            _report_pending_work(runtime, is_provisional=deployment.is_provisional)
+            on_ready(replace(deployment, startup_seconds=timer.seconds), runtime.url)
+            if watcher is not None:
+                watcher.run(runtime)
+            runtime.wait()
+
+
+def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool) -> None:
+    """Report what the start has left for later: autotuning, and full profiles."""
+    with suppress(ServerUnreachableError, ServerRefusedError):  # it may require an API key
+        untuned = runtime.read_statistics().get("update", {}).get("tuning")
+        if untuned:
+            note(f"autotuning {format_names(untuned)} in the background; the reference models serve until then")
+    if is_provisional:
+        note("the plan is provisional; to refine it for the next start, run `ensemblectl profile`")
+
+
+def _plan_deployment(prepared: PlanningInput, listen: Listen) -> Deployment:
+    measured = load_measured_plan(prepared)
+    plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
+    rate = measured.rate if measured else None
+    return Deployment(plan, rate, local_runtime_config(prepared, plan, listen), prepared.is_provisional)

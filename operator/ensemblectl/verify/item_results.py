@@ -1,0 +1,96 @@
+"""Compares the results of two servers item by item, with a measure that suits each kind of output."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_lost_score, measure_scale
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.differences import ValuePair, summarize_differences
+from ensemble_runtime.compare.tolerances import FP32, Tolerance, is_reduced_precision
+from ensemble_runtime.config import OutputKind, TensorSpec
+from ensemblectl.client.inference import predict
+from ensemblectl.client.server import ServedModel
+from ensemblectl.predict.run import show_row_progress
+from ensemblectl.verify.rows import Arrays
+
+Array = NDArray[Any]
+
+_CHUNK_ITEMS = 4
+"""The results of so many items are in memory at once."""
+_MAP_QUANTILE = 0.99
+"""A map is judged by all but its most different values, since an edge may move by a pixel."""
+
+
+def compare_servers(
+    server: ServedModel, reference: ServedModel, inputs: Arrays, rows: Array, tolerance: Tolerance
+) -> list[Comparison]:
+    """Send the same items to two servers, and compare each default output that both have.
+
+    `rows` has the index of each item in the user's data.
+
+    Raises:
+        EnsembleError: An item is bad, or a request failed.
+    """
+    names = [name for name in server.default_outputs if name in reference.outputs]
+    differences: dict[str, list[float]] = {name: [] for name in names}
+    with show_row_progress() as on_progress:
+        for start in range(0, len(rows), _CHUNK_ITEMS):
+            on_progress(start, len(rows))
+            chunk = {name: values[start : start + _CHUNK_ITEMS] for name, values in inputs.items()}
+            served = predict(server, chunk, rows_per_request=_CHUNK_ITEMS, parameters={}, outputs=names).outputs
+            expected = predict(reference, chunk, rows_per_request=_CHUNK_ITEMS, parameters={}, outputs=names).outputs
+            for name in names:
+                pairs = zip(expected[name], served[name], strict=True)
+                differences[name] += [measure_difference(server.outputs[name], *pair, tolerance) for pair in pairs]
+    # A label changes with the smallest difference in a near tie, so the probabilities decide if they are there.
+    judged = [name for name in names if not (server.outputs[name].is_derived and server.outputs[name].of in names)]
+    return [_summarize(name, np.array(differences[name]), rows, tolerance) for name in judged]
+
+
+def compare_pair(
+    name: str, spec: TensorSpec | None, values: ValuePair, rows: Array, tolerance: Tolerance
+) -> Comparison:
+    """Compare the values of one output. Boxes are matched, because their order and their scale mean nothing."""
+    if spec is None or spec.kind is not OutputKind.DETECTION:
+        return summarize_differences(name, values, rows, tolerance)
+    differences = [measure_difference(spec, *boxes) for boxes in zip(values.expected, values.served, strict=True)]
+    return _summarize(name, np.array(differences), rows, tolerance)
+
+
+def _summarize(output: str, differences: Array, rows: Array, tolerance: Tolerance) -> Comparison:
+    mismatched = rows[differences > tolerance.relative]
+    # Items that an approximation does not touch, such as small photos, must not excuse those that it does.
+    affected = int((differences > FP32.relative).sum())
+    return Comparison(
+        output=output,
+        rows=len(rows),
+        tolerance=tolerance.relative,
+        largest_difference=float(differences.max()),
+        mismatched_rows=mismatched.tolist(),
+        is_mismatch=len(mismatched) > tolerance.count_allowed_outliers(affected),
+    )
+
+
+def measure_difference(spec: TensorSpec, expected: Any, served: Any, tolerance: Tolerance = FP32) -> float:
+    """Return how far two results for one item are apart: 0 if they are equal, and about 1 if they are unrelated."""
+    if isinstance(expected, bytes) or isinstance(served, bytes):
+        return float(expected != served)
+    if spec.kind is OutputKind.DETECTION:
+        return measure_lost_score(np.asarray(expected), np.asarray(served))
+    is_map = not spec.fixed or np.ndim(served) >= 2
+    expected = np.asarray(expected)[np.newaxis]
+    served = np.asarray(served)[np.newaxis]
+    if expected.shape != served.shape:
+        return np.inf
+    if served.dtype.kind != "f" or spec.labels:
+        return float(compare_labels(expected, served)[0])
+    is_absolute = spec.has_probabilities or spec.kind is OutputKind.UNCERTAINTY
+    scale = 1.0 if is_absolute else measure_scale([expected])
+    errors = compare_values(expected, served, scale or 1.0, per_row=is_reduced_precision(tolerance.relative))
+    if not np.isfinite(errors).all():
+        return np.inf
+    return float(np.quantile(errors, _MAP_QUANTILE) if is_map else errors.max())

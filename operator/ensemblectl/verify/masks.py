@@ -1,0 +1,113 @@
+"""Compares served masks with a folder of the user's own, which are named as `score` names its results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from ensemble_runtime.compare.comparators import compare_labels
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.tolerances import AFFINE_MILLIMETRES, MASK_FILES
+from ensemble_runtime.errors import DataError
+from ensemblectl.client.inference import predict
+from ensemblectl.client.server import ServedModel
+from ensemblectl.data.annotations import read_mask
+from ensemblectl.data.file_layout import FileLayout, Item, Mask
+from ensemblectl.data.items import find_layout
+from ensemblectl.messages import format_names, note
+from ensemblectl.predict.run import show_row_progress
+from ensemblectl.verify.rows import SelectedRows
+
+_PHOTO_SUFFIXES = (".png", ".npy")
+_WHITE = 255
+
+
+def compare_with_masks(server: ServedModel, rows: SelectedRows, folder: Path, tolerance: float | None) -> Comparison:
+    """Request one item's mask after the other. Its difference is a share of the foreground of the user's mask.
+
+    Raises:
+        EnsembleError: The ensemble returns no masks for files, a mask is missing or invalid, or a request failed.
+    """
+    layout = find_layout(server)
+    output = _find_mask_output(server, layout)
+    if output is None or not rows.items:
+        raise DataError(
+            f"--expected: {folder} is a folder, but '{server.model}' does not turn photos or scans into masks of "
+            "labels; pass a file"
+        )
+    suffixes = layout.suffixes if layout.decode_mask else _PHOTO_SUFFIXES
+    files = [_find_mask_file(folder, item, suffixes) for item in rows.items]
+
+    differences = []
+    with show_row_progress() as on_progress:
+        for position, file in enumerate(files):
+            on_progress(position, len(files))
+            expected = _read_mask(file, layout)
+            inputs = {name: values[position : position + 1] for name, values in rows.inputs.items()}
+            (result,) = predict(server, inputs, rows_per_request=1, parameters={}, outputs=[output]).outputs[output]
+            served = layout.decode_mask(result) if layout.decode_mask else Mask(np.asarray(result))
+            differences.append(_measure_difference(file, expected, served))
+
+    if tolerance is None:
+        tolerance = MASK_FILES.relative
+    mismatched = rows.indices[np.array(differences) > tolerance]
+    return Comparison(
+        output=output,
+        rows=len(files),
+        tolerance=tolerance,
+        largest_difference=max(differences),
+        mismatched_rows=mismatched.tolist(),
+        is_mismatch=bool(mismatched.size),
+    )
+
+
+def _find_mask_output(server: ServedModel, layout: FileLayout) -> str | None:
+    for name in server.default_outputs:
+        spec = server.outputs[name]
+        is_label_map = len(spec.shape) >= 2 and not spec.datatype.fractions
+        is_mask = name in server.file_outputs if layout.decode_mask else is_label_map
+        if is_mask:
+            return name
+    return None
+
+
+def _find_mask_file(folder: Path, item: Item, suffixes: Sequence[str]) -> Path:
+    names = [item.stem + suffix for suffix in suffixes]
+    existing = [name for name in names if (folder / name).is_file()]
+    if len(existing) != 1:
+        raise DataError(
+            f"--expected: got {len(existing)} masks for {item.name} in {folder}, expected one of {format_names(names)}"
+        )
+    return folder / existing[0]
+
+
+def _read_mask(file: Path, layout: FileLayout) -> Mask:
+    if layout.decode_mask is None:
+        return Mask(read_mask(file, "--expected"))
+    try:
+        return layout.decode_mask(file.read_bytes())
+    except (OSError, ValueError) as error:
+        raise DataError(f"--expected: {file}: {error}") from error
+
+
+def _measure_difference(file: Path, expected: Mask, served: Mask) -> float:
+    expected_labels = expected.labels.squeeze()
+    served_labels = served.labels.squeeze()
+    if expected_labels.shape != served_labels.shape:
+        note(f"--expected: {file} has the shape {expected_labels.shape}, and the served mask {served_labels.shape}")
+        return np.inf
+    if not _have_equal_geometry(expected, served):
+        note(f"--expected: {file} has another spacing, origin or orientation than the served mask")
+        return np.inf
+    # Binary masks are often saved in black and white.
+    if served_labels.max() <= 1 and np.isin(expected_labels, (0, _WHITE)).all():
+        expected_labels = expected_labels != 0
+    return float(compare_labels(expected_labels[np.newaxis], served_labels[np.newaxis], of_foreground=True)[0])
+
+
+def _have_equal_geometry(first: Mask, second: Mask) -> bool:
+    if first.affine is None or second.affine is None:
+        return True
+    return bool(np.allclose(first.affine, second.affine, rtol=0, atol=AFFINE_MILLIMETRES))

@@ -1,0 +1,232 @@
+"""Reads the user's rows with pandas and NumPy, as a notebook would."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.util.npz import load_numpy_file
+from ensemblectl.verify.commands import DataFile
+from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError, Subject
+
+_COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd")
+_SUFFIXES_BY_MAGIC = {b"PAR1": ".parquet", b"\x93NUM": ".npy", b"PK\x03\x04": ".npz"}
+_DELIMITERS = ",;\t|"
+_REMEDY = "pass a plain CSV or Parquet file"
+
+
+@dataclass(frozen=True)
+class UserRows:
+    """The whole content of the user's file."""
+
+    file: DataFile
+    frame: Any = None
+    """A table, with the types that pandas gives it."""
+    cells: Any = None
+    """For a CSV file, which has no types, the same table with every cell as a string."""
+    arrays: dict[str, Array] = field(default_factory=dict)
+    """The arrays of a NumPy file. The array of a .npy file has the name of the first input."""
+    raw_cells: Any = None
+    """Like `cells`, but words such as None and NA are not missing."""
+
+    def require_frame(self) -> Any:
+        """Return the table.
+
+        Raises:
+            ReferenceFailedError: The file has only arrays without column names.
+        """
+        if self.frame is None:
+            raise ReferenceFailedError(f"the data has no named columns; {_REMEDY}")
+        return self.frame
+
+    def find_columns(self, names: Iterable[str]) -> list[str] | None:
+        """Return the table's spelling of each name, or None if one is missing."""
+        header = [] if self.frame is None else list(self.frame.columns)
+        by_key = {_simplify_name(column): column for column in header}
+        by_lightgbm_name = {column.replace(" ", "_"): column for column in header}
+        columns = []
+        for name in names:
+            column = name if name in header else by_lightgbm_name.get(name, by_key.get(_simplify_name(name)))
+            if column is None:
+                return None
+            columns.append(column)
+        return columns
+
+
+@dataclass(frozen=True)
+class ColumnOrder:
+    """The columns that a model gets."""
+
+    columns: list[str]
+    in_manifest: list[str]
+    """The same columns in the manifest's order. It differs only if the model has no feature names."""
+    unconfirmed: str | None = None
+    """Why only the manifest vouches for the order."""
+
+    def describe_conflict(self) -> str | None:
+        """Describe where the orders of the manifest and of the data differ, if they do."""
+        moved = [name for name, listed in zip(self.columns, self.in_manifest, strict=True) if name != listed]
+        if not moved:
+            return None
+        return (
+            f"the manifest orders the columns {', '.join(moved[:8])} differently from the data, and the model has no "
+            "feature names; list the order of training in the member's `columns`"
+        )
+
+
+def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
+    """Read a file.
+
+    Raises:
+        ReferenceFailedError: pandas cannot read the file, or finds another number of rows than the server's reader.
+    """
+    try:
+        rows = _read(file, inputs)
+    except NoReferenceError:
+        raise
+    except ImportError as error:
+        raise ReferenceFailedError(f"reading the data needs {error.name or error}; install it") from error
+    except Exception as error:  # pandas and its parsers raise many types
+        raise ReferenceFailedError(f"pandas cannot read {file.path.name} ({str(error).strip()}); {_REMEDY}") from error
+    if rows.frame is not None and len(rows.frame) != file.row_count:
+        raise ReferenceFailedError(
+            f"pandas reads {len(rows.frame)} rows from {file.path.name}, and the server {file.row_count}; {_REMEDY}"
+        )
+    return rows
+
+
+def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
+    if file.path.is_dir():
+        raise NoReferenceError("folders cannot be read independently of the server; use --expected")
+    suffixes = [suffix.lower() for suffix in file.path.suffixes]
+    while suffixes and suffixes[-1] in _COMPRESSION_SUFFIXES:
+        suffixes.pop()
+    suffix = _SUFFIXES_BY_MAGIC.get(_read_magic(file.path), suffixes[-1] if suffixes else "")
+    if suffix in (".npy", ".npz"):
+        return _read_numpy(file, inputs)
+    import pandas
+
+    if suffix in (".parquet", ".pq"):
+        return UserRows(file, pandas.read_parquet(file.path).reset_index(drop=True))
+    if suffix in (".json", ".jsonl", ".ndjson"):
+        options = {"dtype": False, "convert_dates": False, "precise_float": True, "lines": suffix != ".json"}
+        frame = pandas.read_json(file.path, encoding=_choose_encoding(file), **options)
+        return UserRows(file, frame.reset_index(drop=True).rename(columns=str))
+    return _read_csv(file)
+
+
+def _read_numpy(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
+    loaded = load_numpy_file(file.path)
+    arrays = {inputs[0].name: loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
+    columns = {name: values for name, values in arrays.items() if values.ndim == 1}
+    for spec in inputs:
+        if spec.columns and spec.name in arrays and arrays[spec.name].ndim == 2:
+            columns |= zip(spec.columns, arrays[spec.name].T, strict=True)
+    try:
+        import pandas
+    except ImportError:  # arrays that hold whole inputs need no table
+        return UserRows(file, arrays=arrays)
+    return UserRows(file, pandas.DataFrame(columns) if columns else None, arrays=arrays)
+
+
+def _read_csv(file: DataFile) -> UserRows:
+    import pandas
+
+    options: dict[str, Any] = {"encoding": _choose_encoding(file), "index_col": False}
+
+    def count_columns(delimiter: str) -> int:
+        return len(pandas.read_csv(file.path, sep=delimiter, nrows=0, **options).columns)
+
+    options["sep"] = max(_DELIMITERS, key=count_columns)
+    decimal_marks = file.decimal or ("." if options["sep"] == "," else ".,")
+    frames = [
+        pandas.read_csv(file.path, decimal=mark, float_precision="round_trip", low_memory=False, **options)
+        for mark in decimal_marks
+    ]
+    frame = max(frames, key=lambda candidate: candidate.select_dtypes("number").shape[1])
+    cells = pandas.read_csv(file.path, dtype=str, **options)
+    raw_cells = pandas.read_csv(file.path, dtype=str, keep_default_na=False, na_values=[""], **options)
+    return UserRows(file, frame, cells, raw_cells=raw_cells)
+
+
+def _choose_encoding(file: DataFile) -> str:
+    if _read_magic(file.path).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    return file.encoding or "utf-8-sig"
+
+
+def _read_magic(path: Path) -> bytes:
+    with path.open("rb") as opened:
+        return opened.read(4)
+
+
+def _simplify_name(name: str) -> str:
+    """Return a name without the differences that libraries introduce. LightGBM replaces spaces, for example."""
+    return re.sub(r"\W", "_", unicodedata.normalize("NFKC", name).strip().casefold())
+
+
+def choose_columns(subject: Subject, rows: UserRows, feature_names: Sequence[str]) -> ColumnOrder:
+    """Return the columns that the user would give to a model.
+
+    A model with feature names selects by name. For one without, the user passes the columns in the data's order,
+    unless `--columns` or the member's `columns` states another.
+
+    Raises:
+        ReferenceFailedError: The data lacks a column.
+    """
+    frame = rows.require_frame()
+    for names in (feature_names, subject.member.columns, rows.file.columns):
+        stated = rows.find_columns(names) if names else None
+        if stated is not None:
+            return ColumnOrder(
+                stated, stated, None if names is feature_names else _question_order(subject, rows, stated)
+            )
+    declared = [name for spec in subject.inputs for name in spec.columns or (spec.name,)]
+    in_manifest = rows.find_columns(declared)
+    if in_manifest is not None:
+        return ColumnOrder([name for name in frame.columns if name in in_manifest], in_manifest)
+    numeric = [name for name in frame.select_dtypes(["number", "bool"]).columns if name != rows.file.labels]
+    if not numeric:
+        raise ReferenceFailedError("pandas finds none of the model's columns in the data")
+    return ColumnOrder(numeric, numeric)
+
+
+def _question_order(subject: Subject, rows: UserRows, stated: Sequence[str]) -> str | None:
+    """Return a reservation if a member's `columns` contradict the order of the data, or that of `--columns`."""
+    stacked = {name for spec in subject.inputs if spec.stack is not None for name in spec.columns or ()}
+    from_data = [name for name in stated if name not in stacked]
+    header = rows.find_columns(rows.file.columns) or rows.frame.columns
+    if from_data == [name for name in header if name in from_data]:
+        return None
+    return "its `columns` are in another order than the data's, and no feature names confirm that"
+
+
+def select_texts(subject: Subject, rows: UserRows) -> Array:
+    """Return the texts of a text model, with the shape (rows, 1), or (rows, 2) for pairs.
+
+    Raises:
+        ReferenceFailedError: The column with the texts is unknown.
+    """
+    spec = next((spec for spec in subject.inputs if spec.text), None)
+    if spec is None:
+        raise ReferenceFailedError("the model takes texts, but the manifest has no text input")
+    if spec.name in rows.arrays:
+        return rows.arrays[spec.name].astype(str).astype(object).reshape(rows.file.row_count, -1)
+    frame = rows.require_frame()
+    width = int(np.prod(spec.shape))
+    has_text = [name for name in frame.select_dtypes(exclude="number").columns if name != rows.file.labels]
+    for names in (rows.file.columns, spec.columns or (spec.name,), has_text):
+        columns = rows.find_columns(names)
+        if columns is not None and len(columns) == width:
+            table = frame if rows.raw_cells is None else rows.raw_cells
+            texts: Array = table[columns].astype(object).fillna("").astype(str).to_numpy(object)
+            return texts
+    raise ReferenceFailedError("the column with the texts is ambiguous; name it with --columns")

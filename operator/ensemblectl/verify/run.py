@@ -1,0 +1,343 @@
+"""Verifies a manifest or a running ensemble, and the manifest that `init --data` has generated."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from ensemble_operator.api.manifest import Manifest
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.samples import Samples
+from ensemble_runtime.config import Precision
+from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
+from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
+from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
+from ensemblectl.client.server import ServedModel, describe_model, discover_model
+from ensemblectl.data.files import TextFormat, read_rows
+from ensemblectl.data.images import ImageFolder
+from ensemblectl.data.inputs import DataOptions
+from ensemblectl.data.readers.values import fill_gaps
+from ensemblectl.local.private_server import OfflineServer
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.messages import note, note_if_no_tty
+from ensemblectl.verify.commands import MemberCheck
+from ensemblectl.verify.expected import locate_rows, pair_with_expected
+from ensemblectl.verify.item_results import compare_pair, compare_servers
+from ensemblectl.verify.masks import compare_with_masks
+from ensemblectl.verify.members import (
+    ServedRows,
+    check_members,
+    find_loosest_tolerance,
+    list_adjusted_outputs,
+    list_shadows,
+    request_outputs,
+    serve_rows,
+    start_server,
+)
+from ensemblectl.verify.photo_alternatives import explain_photo_mismatch
+from ensemblectl.verify.photos import PhotoChecker, covers_transforms, merge_checks
+from ensemblectl.verify.reduced_decoding import (
+    check_reduced_decoding,
+    compare_decoded_files,
+    compare_full_decoding,
+    try_reduced_decoding,
+)
+from ensemblectl.verify.report import VerificationReport
+from ensemblectl.verify.rows import (
+    Arrays,
+    RowSource,
+    SelectedRows,
+    run_on_accepted_rows,
+    select_rows,
+    take_rows,
+)
+from ensemblectl.verify.samples import record_samples, store_samples
+from ensemblectl.verify.served_items import ServedItems, find_reference
+from ensemblectl.verify.training import apply_training_versions
+from ensemblectl.verify.transforms import (
+    TRANSFORMS,
+    check_members_on_rows,
+    report_unverified_transforms,
+)
+
+_INIT_ROWS = 200
+_INIT_FILES = 8
+_INIT_DECODING_FILES = 32
+_SKIP_REMEDY = "to write the manifest anyway, pass --no-verify, and run `ensemblectl verify` later"
+
+
+@dataclass(frozen=True)
+class VerifyOptions:
+    """The options of `verify`."""
+
+    source: RowSource
+    expected: str | None
+    """A file with the user's predictions, a folder of masks, or the URL of an ensemble that provides them."""
+    tolerance: float | None
+    write: bool
+    """Whether to record samples for the self-check of replicas."""
+    strict: bool = False
+    """Whether anything unverified is an error."""
+    allow_pickle: bool = False
+    """Whether a reference may load the checkpoint beside an export."""
+    checks_photos: bool = True
+    """Whether to compare the preprocessing of photos with the defaults of their libraries."""
+
+
+@dataclass(frozen=True)
+class Verification:
+    """The result of verifying a manifest."""
+
+    report: VerificationReport
+    samples: Samples | None = None
+    """For `store_samples`, if they were requested and every prediction matches."""
+
+
+def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
+    """Serve a manifest on this machine, and compare its predictions with their references.
+
+    Raises:
+        EnsembleError: The manifest or the data is invalid, or the ensemble does not start.
+    """
+    manifest = read_manifest(file)
+    _require_files(options)
+    spec = manifest.ensemble.spec
+    has_patch_cascade = any(transform.type == PatchCascadeOptions.type_name for transform in spec.transforms or ())
+    if spec.combination.cascade is not None or has_patch_cascade:
+        note("the cascade is switched off, so that every member runs on every row")
+    return _verify(manifest, options)
+
+
+def update_samples(file: Path, source: RowSource) -> Path:
+    """Verify a manifest that has just been changed, record its samples again, and return their file.
+
+    Raises:
+        EnsembleError: The ensemble does not start, or differs from its libraries. The old samples then stay.
+    """
+    note_if_no_tty("verifying the new manifest, and recording its samples")
+    # The user's preprocessing may differ on purpose, and there is no --expected here that could confirm it.
+    options = VerifyOptions(source, expected=None, tolerance=None, write=True, checks_photos=False)
+    verification = _verify(read_manifest(file), options)
+    if verification.samples is None:
+        mismatches = "; ".join(verification.report.describe_mismatches())
+        raise VerificationError(f"{file} keeps its old samples: {mismatches}; `ensemblectl verify` shows the details")
+    return store_samples(file, verification.samples)
+
+
+def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
+    verify = _verify_items if manifest.ensemble.spec.transforms else _verify_rows
+    installed = verify(manifest, options)
+    return Verification(*apply_training_versions(manifest, installed.report, installed.samples))
+
+
+def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
+    with start_server(manifest) as server:
+        served = serve_rows(server, options.source)
+        loosest = find_loosest_tolerance(server)
+        expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
+        members = [*_check_members(served, options, expected), *list_shadows(manifest.ensemble.spec)]
+        adjusted = [] if expected else list_adjusted_outputs(server.spec)
+        report = replace(_start_report(served.rows), members=members, expected=expected, transforms=adjusted)
+        if options.write and not report.is_mismatch:
+            return Verification(report, record_samples(manifest, server, served))
+    return Verification(report)
+
+
+def _check_members(served: ServedRows, options: VerifyOptions, expected: Sequence[Comparison]) -> list[MemberCheck]:
+    photos = _build_photo_checker(options, expected)
+    on_photos = photos.check_rows(served) if photos else []
+    if len(on_photos) == len(served.spec.members):
+        return on_photos
+    return merge_checks(on_photos, check_members(served, options.source, options.tolerance))
+
+
+def _build_photo_checker(options: VerifyOptions, expected: Sequence[Comparison]) -> PhotoChecker | None:
+    if not options.checks_photos:
+        return None
+    # Another ensemble may have the same fault as this one.
+    has_own_predictions = options.expected is not None and "://" not in options.expected
+    is_confirmed = has_own_predictions and not any(comparison.is_mismatch for comparison in expected)
+    return PhotoChecker(options.source, options.tolerance, options.allow_pickle, is_confirmed)
+
+
+def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
+    """Check the results of whole items, and then the members on the rows that the transforms make."""
+    spec = manifest.ensemble.spec
+    rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
+    with start_server(manifest) as server:
+        served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
+    if options.expected is not None and "://" not in options.expected and report.expected_cause is None:
+        read = partial(_read_expected, Path(options.expected), served.server, served.rows, options)
+        report = replace(report, expected_cause=explain_photo_mismatch(manifest, served, report.expected, read))
+
+    # A library's result for the whole ensemble covers the members too.
+    compare = find_reference(spec) is None
+    record = options.write and not report.is_mismatch
+    if not compare and not record:
+        return Verification(report)
+    photos = _build_photo_checker(options, report.expected)
+    members, samples = check_members_on_rows(
+        manifest, served, options.tolerance, compare=compare, record=record, photos=photos
+    )
+    if covers_transforms(spec, members):
+        report = replace(report, transforms=[check for check in report.transforms if check.member != TRANSFORMS])
+    return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
+
+
+def _check_items(
+    manifest: Manifest, server: OfflineServer, options: VerifyOptions, rows: SelectedRows
+) -> tuple[ServedItems, VerificationReport]:
+    tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
+    served = ServedItems(server.spec, server.model, options.source, rows, tolerance, options.tolerance)
+    expected = _compare_items_with_expected(server.model, rows, tolerance, options)
+    reference = find_reference(manifest.ensemble.spec)
+    transforms = []
+    if reference is not None:
+        transforms.append(reference(served))
+    elif not expected:
+        transforms += [report_unverified_transforms(served), *list_adjusted_outputs(server.spec)]
+    approximations = check_reduced_decoding(manifest, server.model, rows, options.tolerance)
+    covered = () if reference is None else [member.name for member in server.spec.members]
+    report = replace(_start_report(rows), expected=expected, transforms=transforms, approximations=approximations)
+    compare = partial(_compare_items_with_expected, tolerance=tolerance, options=options)
+    report = compare_full_decoding(report, manifest, rows, compare)
+    return served, replace(report, covered_members=covered)
+
+
+def _start_report(rows: SelectedRows) -> VerificationReport:
+    return VerificationReport(len(rows.indices), rows.total, row_names=rows.names, rejected_rows=rows.rejected)
+
+
+def verify_server(url: str, options: VerifyOptions) -> Verification:
+    """Compare the predictions of a running ensemble with `--expected`.
+
+    Raises:
+        EnsembleError: The data is invalid, or a request failed.
+    """
+    _require_files(options)
+    server = discover_model(url)
+    tolerance = get_tolerance(Precision.FP32) if options.tolerance is None else Tolerance(options.tolerance)
+
+    def compare(rows: SelectedRows) -> VerificationReport:
+        compare_items = partial(_compare_items_with_expected, tolerance=tolerance, options=options)
+        report = replace(_start_report(rows), expected=compare_items(server, rows))
+        return compare_decoded_files(report, server, rows, compare_items)
+
+    return Verification(run_on_accepted_rows(server, select_rows(options.source, server), compare))
+
+
+def _require_files(options: VerifyOptions) -> None:
+    """Fail before the models are loaded, which takes long."""
+    if not options.source.path.exists():
+        raise DataError(f"--data: {options.source.path}: No such file or folder")
+    if options.expected is not None and "://" not in options.expected and not Path(options.expected).exists():
+        raise DataError(f"--expected: {options.expected}: No such file or folder")
+
+
+def _compare_items_with_expected(
+    server: ServedModel, rows: SelectedRows, tolerance: Tolerance, options: VerifyOptions
+) -> list[Comparison]:
+    """Request the outputs for `--expected`. Results whose size depends on the item are compared one by one."""
+    if options.expected is None:
+        return []
+    if Path(options.expected).is_dir():
+        return [compare_with_masks(server, rows, Path(options.expected), options.tolerance)]
+    if not server.has_varying_results:
+        return _compare_with_expected(server, rows, request_outputs(server, rows.inputs), tolerance, options)
+    if "://" not in options.expected:
+        raise DataError(
+            "--expected: the results differ in size, and do not fit one file; pass a folder of masks or a URL"
+        )
+    comparisons = compare_servers(server, discover_model(options.expected), rows.inputs, rows.indices, tolerance)
+    if not comparisons:
+        raise DataError(f"--expected: {options.expected} has none of the outputs {', '.join(server.default_outputs)}")
+    return comparisons
+
+
+def _compare_with_expected(
+    server: ServedModel, rows: SelectedRows, outputs: Arrays, default: Tolerance, options: VerifyOptions
+) -> list[Comparison]:
+    if options.expected is None:
+        return []
+    if "://" in options.expected:
+        expected = _request_expected(discover_model(options.expected), rows, options.source)
+    else:
+        expected = _read_expected(Path(options.expected), server, rows, options)
+    tolerance = default if options.tolerance is None else Tolerance(options.tolerance)
+    pairs = pair_with_expected(expected, outputs, server.outputs, note)
+    specs = server.outputs
+    return [compare_pair(name, specs.get(name), values, rows.indices, tolerance) for name, values in pairs.items()]
+
+
+def _request_expected(other: ServedModel, rows: SelectedRows, source: RowSource) -> Arrays:
+    selected = select_rows(source, other).exclude(rows.rejected)
+    for row, error in selected.rejected.items():
+        if row not in rows.rejected:
+            raise DataError(f"--expected: that ensemble rejects row {row} ({error}); remove the row from --data")
+    return request_outputs(other, selected.inputs)
+
+
+def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
+    if file.is_dir():
+        raise DataError(f"--expected: {file} is a folder, which needs a transform such as Photo; pass a file")
+    text_outputs = {name.casefold() for name, spec in server.outputs.items() if spec.text}
+    arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
+    assert not isinstance(arrays, ImageFolder)
+    _require_row_count(arrays, rows.total)
+    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, locate_rows(arrays, rows))
+
+
+def _require_row_count(arrays: Arrays, total: int) -> None:
+    counts = {len(values) if values.ndim else 0 for values in arrays.values()}
+    if counts != {total}:
+        found = " and ".join(f"{count:,}" for count in sorted(counts)) or "0"
+        raise DataError(f"--expected: got {found} rows, expected one for each of the {total:,} rows of --data")
+
+
+def verify_new_manifest(
+    manifest: Manifest,
+    data: Path,
+    text_format: TextFormat,
+    labels: str | None,
+    *,
+    strict: bool,
+    allow_pickle: bool = False,
+) -> None:
+    """Check the manifest that `init` has generated, and log the result.
+
+    Raises:
+        VerificationError: With `strict`, a member differs from its library.
+        UnverifiedError: With `strict`, the ensemble does not start, or something is unverified.
+    """
+    note_if_no_tty("verifying the predictions; --no-verify skips this")
+    try:
+        source = RowSource(data, DataOptions(text_format=text_format), _count_init_rows(manifest), labels)
+        options = VerifyOptions(source, expected=None, tolerance=None, write=False, allow_pickle=allow_pickle)
+        report = _verify(manifest, options).report
+    except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
+        if strict:
+            raise UnverifiedError(f"--strict: nothing was verified: {error}; {_SKIP_REMEDY}") from error
+        note(f"WARNING: nothing was verified: {error}")
+        return
+    for line in report.summarize():
+        note(line)
+    mismatches = report.describe_mismatches()
+    if strict and mismatches:
+        raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
+    for line in mismatches:
+        note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
+    gaps = report.describe_gaps(strict=True)
+    if strict and gaps:
+        raise UnverifiedError(f"--strict: {'; '.join(gaps)}; {_SKIP_REMEDY}")
+
+
+def verify_new_decoding(manifest: Manifest, data: Path) -> bool:
+    """Return whether the manifest that `init` has generated tolerates reduced decoding, and log the reason."""
+    return try_reduced_decoding(manifest, RowSource(data, DataOptions(), _INIT_DECODING_FILES))
+
+
+def _count_init_rows(manifest: Manifest) -> int:
+    takes_files = any(tensor.media_types for tensor in manifest.ensemble.spec.request_signature.inputs)
+    return _INIT_FILES if takes_files else _INIT_ROWS

@@ -1,1 +1,0 @@
-"""Reads the exports of Ultralytics."""

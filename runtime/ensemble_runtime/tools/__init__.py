@@ -1,1 +1,0 @@
-"""Offline commands that describe, export and measure model files."""
