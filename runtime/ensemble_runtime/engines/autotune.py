@@ -38,6 +38,10 @@ _MIN_SAMPLES, _MAX_SAMPLES = 2, 15
 _SAMPLE_SECONDS = 0.002
 _TIME_BUDGET_SECONDS = 1.0
 """Timing stops after this long, once every call has the minimum number of samples."""
+_MIN_CLEAR_SAMPLES = 3
+"""TorchScript compiles during the first two calls with a new shape."""
+_STEADY_RATIO = 1.1
+_CLEAR_RATIO = 1.5
 _LONG_CALL_SECONDS = 5.0
 """If all calls take this long, one sample suffices: a warm-up or a disturbance changes it little."""
 
@@ -292,20 +296,29 @@ def read_cpu_time() -> float:
 
 def time_calls(calls: Sequence[Callable[[], object]], clock: Callable[[], float] = time.perf_counter) -> list[float]:
     """Return the seconds per call of each callable: the best of interleaved samples, since the machine may be busy."""
-    best = [math.inf for _ in calls]
+    samples: list[list[float]] = [[] for _ in calls]
     start = time.perf_counter()
-    for sample in range(_MAX_SAMPLES):
-        if sample >= _MIN_SAMPLES and time.perf_counter() - start > _TIME_BUDGET_SECONDS:
+    for turn in range(_MAX_SAMPLES):
+        if turn >= _MIN_SAMPLES and time.perf_counter() - start > _TIME_BUDGET_SECONDS:
             break
-        for i, call in enumerate(calls):
+        for call, seconds in zip(calls, samples, strict=True):
             begin, count = clock(), 0
             while (spent := clock() - begin) < _SAMPLE_SECONDS or not count:
                 call()
                 count += 1
-            best[i] = min(best[i], spent / count)
-        if min(best) >= _LONG_CALL_SECONDS:
+            seconds.append(spent / count)
+        if min(map(min, samples)) >= _LONG_CALL_SECONDS or _has_clear_winner(samples):
             break
-    return best
+    return [min(seconds) for seconds in samples]
+
+
+def _has_clear_winner(samples: Sequence[Sequence[float]]) -> bool:
+    """Return whether two calls are far apart, and a second sample has confirmed the best time of each."""
+    if len(samples) != 2 or len(samples[0]) < _MIN_CLEAR_SAMPLES:
+        return False
+    faster, slower = sorted(sorted(seconds) for seconds in samples)
+    is_steady = all(seconds[1] <= _STEADY_RATIO * seconds[0] for seconds in (faster, slower))
+    return is_steady and slower[0] >= _CLEAR_RATIO * faster[0]
 
 
 MakeRows = Callable[[int, int, np.random.Generator], list[Array]]
