@@ -21,6 +21,7 @@ from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.inference import mask_nan_labels, predict
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.memory import convert_items, open_rows
+from ensemblectl.host.pool import HOSTS
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 
 __all__ = ["DataFrame", "Ensemble"]
@@ -52,7 +53,8 @@ class Ensemble:
         Raises:
             EnsembleError: The manifest, a model or a device is invalid or missing.
         """
-        return cls(OfflineServer(read_offline_manifest(Path(manifest)), [Path(file) for file in profiles]))
+        with HOSTS.keep_alive():
+            return cls(OfflineServer(read_offline_manifest(Path(manifest)), [Path(file) for file in profiles]))
 
     def predict(
         self,

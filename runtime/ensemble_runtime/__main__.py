@@ -98,7 +98,7 @@ def _run_command(command: Command[Any, Any], options: argparse.Namespace) -> int
 
 
 def _bind_handler(command: Command[Any, Any], options: argparse.Namespace) -> partial[Any]:
-    """Import the handler, and only then read its request, which `ensemblectl up` is still planning meanwhile."""
+    """Import the handler, and give it the options and the request."""
     keywords = {option.keyword: getattr(options, option.keyword) for option in command.options}
     handler = partial(pkgutil.resolve_name(command.handler), **keywords)
     if command is SERVE:

@@ -21,15 +21,15 @@ from ensemblectl.cli.main import app
 from ensemblectl.describe.models import describe
 from ensemblectl.export import models as exporter
 from ensemblectl.export import run as export_command
-from ensemblectl.export.commands import EXPORT
+from ensemblectl.export.commands import EXPORT_MANY
 from ensemblectl.init import generate as init_command
 
 
 @pytest.fixture(autouse=True)
 def run_in_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(command: Any, request: Any) -> Any:
-        if command is EXPORT:
-            return [exporter.export(request)]
+        if command is EXPORT_MANY:
+            return exporter.export_many(request)
         return list(describe(request, tmp_path / ".cache"))
 
     monkeypatch.chdir(tmp_path)

@@ -133,11 +133,15 @@ def _print_version(requested: bool) -> None:
 
 @app.callback()
 def global_options(
+    context: typer.Context,
     _: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """Handle the options that all commands share."""
+    from ensemblectl.host.pool import HOSTS
+
+    context.with_resource(HOSTS.keep_alive())
 
 
 def _check_image_options(image: str | None, normalize: Normalization | None, text: bool) -> None:

@@ -56,4 +56,5 @@ UNPACK = Command(
     "ensemblectl.describe.unpacking:unpack_ensemble",
     UnpackRequest,
     UnpackedEnsemble,
+    preload=("sklearn.ensemble", "pandas"),
 )

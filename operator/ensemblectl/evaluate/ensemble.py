@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
@@ -50,10 +50,8 @@ from ensemblectl.evaluate.rendering import (
 )
 from ensemblectl.evaluate.worst_files import name_worst_files
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
-from ensemblectl.local.measured_plans import load_measured_plan
-from ensemblectl.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
-from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemblectl.local.serving import serve_privately
+from ensemblectl.local.models import dump_config, fetch_digests
+from ensemblectl.local.private_server import OfflineServer, plan_declared_batches, to_offline_manifest
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, warn
 from ensemblectl.predict.run import predict_with_progress
@@ -132,12 +130,11 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         predictions, report = _evaluate_items(manifest, evaluated, options)
     elif isinstance(options.data, Path):
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
-        predictions = _predict_rows(file, ensemble, options.data, options.profiles, held_out)
+        predictions = _predict_rows(manifest, options.data, options.profiles, held_out)
         report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
     elif options.baseline is not None:
         held_out, baseline = _read_logged_requests(ensemble, evaluated, options.baseline, options)
-        prepared, plan = _plan_without_cascade(file, options.profiles)
-        predictions = _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan, baseline=baseline)
+        predictions = replace(_predict_with_members(manifest, options.profiles, held_out), baseline=baseline)
         report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
     else:
         # Only a cascade needs the members' costs, and profiling them would run the models.
@@ -145,7 +142,8 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
             cascade = None
         predictions, counts = _read_log(ensemble, evaluated, options)
         if cascade is not None:
-            predictions = replace(predictions, plan=_plan_without_cascade(file, options.profiles)[1])
+            _, plan = plan_declared_batches(to_offline_manifest(manifest, cascade=False), options.profiles)
+            predictions = replace(predictions, plan=plan)
         # The log may have been served with other weights than the manifest's.
         reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
         report = _evaluate(
@@ -187,15 +185,12 @@ def _parse_metric_option(options: EvaluateOptions) -> str | None:
     return None if options.metric is None else parse_metric(options.metric)
 
 
-def _predict_rows(
-    file: Path, ensemble: InferenceEnsemble, data: Path, profiles: Sequence[Path], held_out: HeldOutSet
-) -> _Predictions:
+def _predict_rows(manifest: Manifest, data: Path, profiles: Sequence[Path], held_out: HeldOutSet) -> _Predictions:
     """Return the outputs that `optimize` has stored, or else serve the ensemble. Given profiles need a plan."""
-    stored = None if profiles else recall_outputs(drop_cascade(ensemble), data, held_out)
+    stored = None if profiles else recall_outputs(drop_cascade(manifest.ensemble), data, held_out)
     if stored is not None:
         return _Predictions(held_out, stored.outputs, None, stored.seconds)
-    prepared, plan = _plan_without_cascade(file, profiles)
-    return _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan)
+    return _predict_with_members(manifest, profiles, held_out)
 
 
 def _evaluate_items(
@@ -268,13 +263,6 @@ def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
     return digests
 
 
-def _plan_without_cascade(file: Path, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
-    prepared = prepare_planning(file, profiles, to_evaluate=True)
-    prepared = replace(prepared, ensemble=drop_cascade(prepared.ensemble))
-    measured = load_measured_plan(prepared)
-    return prepared, measured.plan if measured else find_best_plans(prepared.problem)[0]
-
-
 def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) -> None:
     """Check that the output can be evaluated, and name it if there are others to choose from.
 
@@ -343,17 +331,17 @@ def _has_thresholds(cascade: Cascade | None) -> bool:
     return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
 
 
-def _predict_with_members(prepared: PlanningInput, plan: Plan, held_out: HeldOutSet) -> _Outputs:
-    fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
-    with serve_privately(prepared, plan) as server:
-        result = predict_with_progress(server, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
+def _predict_with_members(manifest: Manifest, profiles: Sequence[Path], held_out: HeldOutSet) -> _Predictions:
+    offline = to_offline_manifest(manifest, cascade=False)
+    with closing(OfflineServer(offline, profiles, make_plan=plan_declared_batches)) as server:
+        result = predict_with_progress(server.model, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
     if missing := result.parameters.get("members_missing"):
         raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
     if is_ragged(result.outputs[held_out.output.name]):
         raise DataError(
             f"data: the shape of output '{held_out.output.name}' differs between rows; evaluate each size separately"
         )
-    return result.outputs
+    return _Predictions(held_out, result.outputs, server.plan)
 
 
 def _skip_subsets_of_stack(spec: EnsembleSpec) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The subcommand that exports a model, with its request and its result."""
+"""The subcommands that export models, with their requests and results."""
 
 from __future__ import annotations
 
@@ -20,6 +20,12 @@ class ExportRequest(Schema):
     shapes: dict[str, tuple[int, ...]] = {}  # noqa: RUF012
 
 
+class ExportManyRequest(Schema):
+    """The models that one process exports in turn."""
+
+    models: tuple[ExportRequest, ...]
+
+
 class ExportedModel(TypedDict):
     """The written file, the names of its outputs, and the decisions to report to the user."""
 
@@ -33,5 +39,12 @@ EXPORT = Command(
     "export a model to ONNX",
     "ensemblectl.export.models:export",
     ExportRequest,
+    ExportedModel,
+)
+EXPORT_MANY = Command(
+    "export-many",
+    "export several models to ONNX",
+    "ensemblectl.export.models:export_many",
+    ExportManyRequest,
     ExportedModel,
 )

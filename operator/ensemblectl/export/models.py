@@ -5,20 +5,28 @@ No code from a model file or a repository is run. Only `--arch MODULE:FUNCTION` 
 
 from __future__ import annotations
 
+import gc
 import tempfile
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.util.optional_dependencies import install_hint
-from ensemblectl.export.commands import ExportedModel, ExportRequest
+from ensemblectl.export.commands import ExportedModel, ExportManyRequest, ExportRequest
 from ensemblectl.export.job import ExportJob
 from ensemblectl.hooks import require_hook
 
 ExportRepository = Callable[[ExportJob], None]
 """Exports a model that is a folder or a repository."""
+
+
+def export_many(request: ExportManyRequest) -> Iterator[ExportedModel]:
+    """Export models until one fails. They share the many modules and tables that torch loads in its first export."""
+    for model in request.models:
+        yield export(model)
+        gc.collect()  # the traced graphs hold the weights in reference cycles
 
 
 def export(request: ExportRequest) -> ExportedModel:

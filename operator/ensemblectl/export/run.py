@@ -1,4 +1,4 @@
-"""Exports checkpoints to ONNX, each in a runtime subprocess, which imports torch."""
+"""Exports checkpoints to ONNX, in one process of the host, which imports torch."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.errors import ManifestError, ModelUnavailableError
 from ensemble_runtime.model_files import CHECKPOINT_SUFFIXES, HUB_CONFIGS, HUB_WEIGHTS
-from ensemblectl.export.commands import EXPORT, ExportRequest
+from ensemblectl.export.commands import EXPORT_MANY, ExportManyRequest, ExportRequest
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.init.generate import derive_member_names
 from ensemblectl.messages import note, progress
@@ -24,16 +24,17 @@ def export_models(arguments: Sequence[str], to: Path, options: Mapping[str, obje
     folders = [to / name for name in _name_folders(sources)]
     if len(set(folders)) < len(folders):
         raise ManifestError("two repositories have the same name; export them separately, with different --to folders")
+    requests = []
+    for source, folder in zip(sources, folders, strict=True):
+        requests.append(parse_request(ExportRequest, {"repository": source, "folder": str(folder), **options}))
+    results = run_runtime_command(EXPORT_MANY, ExportManyRequest(models=tuple(requests)))
     with progress() as bar:
-        task = bar.add_task("exporting", total=len(sources), detail="")
-        for source, folder in zip(sources, folders, strict=True):
-            bar.update(task, detail=source)
-            request = parse_request(ExportRequest, {"repository": source, "folder": str(folder), **options})
-            (written,) = run_runtime_command(EXPORT, request)
+        task = bar.add_task("exporting", total=len(sources), detail=sources[0])
+        for source, following, written in zip(sources, [*sources[1:], ""], results, strict=True):
             for line in written["notes"]:
                 note(f"{source}: {line}")
             note(f"wrote {written['file']} with the output {written['output']}")
-            bar.update(task, advance=1)
+            bar.update(task, advance=1, detail=following)
 
 
 def _find_sources(text: str, *, has_arch: bool) -> list[str]:

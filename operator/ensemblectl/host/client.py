@@ -1,27 +1,30 @@
-"""Runs the commands of the runtime as subprocesses, in a given interpreter.
-
-The control plane imports neither torch nor NVML. It runs `python -m ensemble_runtime` and reads JSON lines instead.
-"""
+"""Runs the subcommands of `ensemble-runtime` in a host, and reads their results and errors."""
 
 from __future__ import annotations
 
 import json
-import subprocess
+import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from types import NoneType
+from types import MappingProxyType, NoneType
 from typing import Any, cast
 
 from pydantic import TypeAdapter
 
 from ensemble_runtime.commands.base import Command, Request, Result
+from ensemble_runtime.config import Schema
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.process import crash_hint, describe_exit
+from ensemblectl.host.pool import HOSTS
+from ensemblectl.host.preloading import find_libraries
+from ensemblectl.host.process import HostedProcess, Interpreter
+from ensemblectl.host.protocol import ForkRequest
 
 _ERROR_PREFIX = "ensemble-runtime: "
+_STOP_SECONDS = 0.5
 
 _default_python: Path | None = None
 
@@ -40,20 +43,46 @@ def set_default_python(python: Path) -> None:
     _default_python = python
 
 
-def build_command_line(
-    command: Command[Any, Any], *arguments: str, python: Path | None = None, log_level: str = "WARNING"
-) -> list[str]:
-    """Return the command line of a subcommand. It reads its request from stdin, so that no file is left behind."""
-    program = [
-        str(python or _default_python or sys.executable),
-        "-P",
-        "-m",
-        "ensemble_runtime",
-        "--log-level",
-        log_level,
-    ]
-    document = [] if command.request is NoneType else ["/dev/stdin"]
-    return [*program, *command.name.split(), *document, *arguments]
+@contextmanager
+def start_subcommand(
+    command: Command[Request, Any],
+    request: Request,
+    *arguments: str,
+    output: int,
+    log: int,
+    python: Path | None = None,
+    log_level: str = "WARNING",
+    variables: Mapping[str, str] = MappingProxyType({}),
+    stop_seconds: float = _STOP_SECONDS,
+) -> Iterator[HostedProcess]:
+    """Start a subcommand, and stop it when the block ends.
+
+    Args:
+        output: The file descriptor for its standard output.
+        log: The file descriptor for its standard error.
+        variables: Additions to its environment.
+        stop_seconds: The time between SIGTERM and SIGKILL.
+    """
+    interpreter = Interpreter(python or _default_python or Path(sys.executable), dict(os.environ), Path.cwd())
+    document = [] if request is None else ["/dev/stdin"]
+    # The request may hold the user's rows. A file in memory cannot be left behind.
+    with HOSTS.keep_alive(), os.fdopen(os.memfd_create("request"), "w") as stdin:
+        json.dump(_dump_request(request), stdin)
+        stdin.flush()
+        fork_request = ForkRequest(
+            arguments=["--log-level", log_level, *command.name.split(), *document, *arguments],
+            variables=dict(variables),
+            is_server=command.result is NoneType,
+        )
+        process = HOSTS.fork(interpreter, find_libraries(command, request), fork_request, [stdin.fileno(), output, log])
+        try:
+            yield process
+        finally:
+            process.stop(stop_seconds)
+
+
+def _dump_request(request: Schema | None) -> object:
+    return None if request is None else request.model_dump(mode="json", by_alias=True)
 
 
 def run_runtime_command(
@@ -75,26 +104,26 @@ def run_runtime_command(
     Raises:
         RuntimeCommandError: The command failed, with this message.
     """
-    line = build_command_line(command, *arguments, python=python)
-    document = None if request is None else request.model_dump(mode="json", by_alias=True)
     results = TypeAdapter(cast("type[Result]", command.result))
-    with tempfile.TemporaryFile("w+") as errors:  # a pipe would fill up while only stdout is read
-        process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True)
-        assert process.stdin is not None and process.stdout is not None
-        try:
-            with suppress(BrokenPipeError), process.stdin:  # it exited without reading, and its exit code says why
-                json.dump(document, process.stdin)
-            for record in process.stdout:
+    reading, writing = os.pipe()
+    # The errors go to a file, because a second pipe would fill up while only the results are read.
+    with (
+        os.fdopen(reading) as records,
+        os.fdopen(writing, "w") as output,
+        tempfile.TemporaryFile("w+", errors="replace") as errors,
+    ):
+        with start_subcommand(
+            command, request, *arguments, output=writing, log=errors.fileno(), python=python
+        ) as process:
+            output.close()  # the results end when the subcommand closes its own copy
+            for record in records:
                 yield results.validate_python(json.loads(record))
             code = process.wait()
-        finally:
-            process.terminate()
-            process.wait()
-            process.stdout.close()
+        assert code is not None
         errors.seek(0)
         if code < 0:
             raise RuntimeCommandError(
-                f"{_describe_subject(document)}the runtime {describe_exit(code)}{crash_hint(code)}", 1
+                f"{_describe_subject(_dump_request(request))}the runtime {describe_exit(code)}{crash_hint(code)}", 1
             )
         if code:
             raise RuntimeCommandError(_extract_error(errors.read(), code), code)

@@ -30,7 +30,7 @@ from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.table import InterferenceKey, ProfileTable, parse_model_profiles
 from ensemble_runtime.commands.profiling import PairsRequest
-from ensemble_runtime.commands.table import INTERFERENCE
+from ensemble_runtime.commands.table import INTERFERENCE, SERVE
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import EnsembleError
@@ -38,6 +38,8 @@ from ensemble_runtime.util.formatting import format_number
 from ensemblectl.data.item_sample import read_item_sample
 from ensemblectl.data.sample import Sample, SampleFile, read_sample
 from ensemblectl.host.client import run_runtime_command
+from ensemblectl.host.pool import HOSTS
+from ensemblectl.host.preloading import find_libraries
 from ensemblectl.local.devices import count_local_cores, discover_local_devices, merge_cpu_devices
 from ensemblectl.local.models import (
     apply_length_limits,
@@ -307,7 +309,9 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     If the profile digest covers more than the file, the file's own digest is pinned in the spec, because it cannot be
     recovered from the profile digest.
     """
-    warn_about_versions(spec)  # every command that loads models passes through here
+    # Every command that loads models passes through here.
+    warn_about_versions(spec)
+    HOSTS.expect_libraries(find_libraries(SERVE, spec))
     unpinned = [member for member in spec.members if member.digest is None]
     fetched = fetch_digests(unpinned)
     pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}

@@ -1,10 +1,10 @@
-"""Runs an ensemble privately on this machine, for `ensemblectl score` and the Python API."""
+"""The private server of `verify`, `evaluate`, `score` and the Python API, which has no limits for online traffic."""
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,11 +13,12 @@ from ensemble_operator.api.objective import Objective
 from ensemble_operator.manifests.exposure import configure_shard_serving
 from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
 from ensemble_operator.planner import Plan
-from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
+from ensemble_runtime.config import DeviceKind, Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import count_short_queue_rows, queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.verification import VerificationState
+from ensemble_runtime.errors import EnsembleError
 from ensemblectl.client.server import discover_model
 from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
@@ -32,6 +33,9 @@ _CHEAP_ROWS_PER_SECOND, _LARGE_BATCH = 10_000, 1024
 """The rate per device from which the large batch size is used."""
 _QUEUE_ROWS, _QUEUE_BYTES = 2**15, 2**25
 """A longer queue for small rows allows fewer, larger requests."""
+
+PlanManifest = Callable[[Manifest, Sequence[Path]], tuple[PlanningInput, Plan]]
+"""Profiles and plans a manifest, given further files with profiles."""
 
 
 def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
@@ -96,10 +100,26 @@ def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[Plannin
     return prepared, _solve(prepared)
 
 
-def _plan_provisionally(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
-    """Plan as `up` does at its first start, with the same quick profiles."""
+def plan_declared_batches(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    """Plan with the manifest's batch sizes, so that the members' costs are those of serving."""
+    prepared = prepare_planning(manifest, profiles)
+    measured = load_measured_plan(prepared)
+    return prepared, measured.plan if measured else _solve(prepared)
+
+
+def plan_few_rows(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    """Plan with the quick profiles that `up` uses at its first start."""
     prepared = prepare_planning(manifest, profiles, quick=True)
-    return prepared, _solve(prepared)
+    plan = _solve(prepared)
+    is_cheap = plan.rate >= _CHEAP_ROWS_PER_SECOND * len(plan.devices)
+    is_on_cpu = all(device.kind is DeviceKind.CPU for device in plan.devices)
+    is_partitioned = any(member.partition for member in manifest.ensemble.spec.members)
+    if is_cheap and is_on_cpu and not is_partitioned and len(plan.devices) > 1:
+        # Each further device would take longer to load and autotune its members than one needs for all rows.
+        on_one_device = replace(prepared, devices=tuple(plan.devices[:1]))
+        with suppress(EnsembleError):  # the members may not fit on it
+            return on_one_device, _solve(on_one_device)
+    return prepared, plan
 
 
 def _solve(prepared: PlanningInput) -> Plan:
@@ -158,27 +178,21 @@ class OfflineServer:
         profiles: Sequence[Path],
         meanwhile: Callable[[], object] = lambda: None,
         *,
-        quick: bool = False,
+        make_plan: PlanManifest = _plan_offline,
     ) -> None:
-        """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness.
-
-        With `quick`, which suits few rows, members without a profile are measured only briefly.
-        """
-        make_plan = _plan_provisionally if quick else _plan_offline
+        """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
         prepared, self.plan = make_plan(manifest, profiles)
         self.spec = prepared.ensemble.spec
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
         listen = Listen(host=_HOST, port=find_free_port(_HOST))
         config = local_runtime_config(prepared, self.plan, listen, is_binary=True)
-        # The runtime dies with the thread that starts it, and the caller's thread may be short-lived.
-        parent = ThreadPoolExecutor(1, "ensemble-runtime")
         log = LogForwarder()
         try:
-            runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log=log.descriptor).result()
+            runtime = RuntimeProcess(_configure_offline_serving(config), log=log.descriptor)
         except BaseException:
             log.close()
             raise
-        self._stop = weakref.finalize(self, _stop_runtime, runtime, parent, log)
+        self._stop = weakref.finalize(self, _stop_runtime, runtime, log)
         try:
             meanwhile()
             runtime.wait_until_ready()
@@ -200,7 +214,6 @@ class OfflineServer:
         self._stop()
 
 
-def _stop_runtime(runtime: RuntimeProcess, parent: ThreadPoolExecutor, log: LogForwarder) -> None:
+def _stop_runtime(runtime: RuntimeProcess, log: LogForwarder) -> None:
     runtime.stop()
     log.close()
-    parent.shutdown(wait=False)

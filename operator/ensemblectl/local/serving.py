@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-import os
 import signal
 import socket
-import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -25,12 +22,11 @@ from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.errors import EnsembleError, PortTakenError
 from ensemble_runtime.util.formatting import format_number
-from ensemble_runtime.util.process import die_with_parent
 from ensemble_runtime.versions.installed import REPORTED_VARIABLE
 from ensemblectl.client.load_generator import Load, generate_load
 from ensemblectl.client.server import ServedModel, discover_model, get_json, is_ready, restore_examples
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
-from ensemblectl.host.client import build_command_line
+from ensemblectl.host.client import start_subcommand
 from ensemblectl.local.devices import count_local_cores
 from ensemblectl.local.models import fetch_missing, members_to_load
 from ensemblectl.local.planning import PlanningInput
@@ -47,61 +43,51 @@ _MAX_TRIAL_ROWS = 256
 _TRIAL_CONNECTIONS = (4, 64)
 
 
-def _spawn_runtime(
-    log_level: str = "WARNING", updates: Path | None = None, *, postpones_tuning: bool = False, log: int = 2
-) -> subprocess.Popen[bytes]:
-    """Start a runtime that imports its modules, and then reads its configuration from stdin."""
-    command = build_command_line(SERVE, log_level=log_level)
-    return subprocess.Popen(
-        command if updates is None else [*command, "--updates", str(updates)],
-        stdin=subprocess.PIPE,
-        stdout=log,  # in a notebook, `sys.stderr` may have no descriptor
-        stderr=log,
-        env=os.environ | {REPORTED_VARIABLE: "1"} | ({PROVISIONAL_VARIABLE: "1"} if postpones_tuning else {}),
-        process_group=0,
-        preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
-    )
-
-
-@contextmanager
-def prestart_runtime(
-    log_level: str, updates: Path | None, *, postpones_tuning: bool
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Start the process for a `RuntimeProcess` early, so that it imports its modules during planning.
-
-    Args:
-        updates: The file that will hold an `Update`.
-        postpones_tuning: Start on the reference models, and switch engines while serving.
-    """
-    with _spawn_runtime(log_level, updates, postpones_tuning=postpones_tuning) as process:
-        try:
-            yield process
-        finally:
-            process.kill()  # it still waits for its configuration if planning has failed
-
-
 class RuntimeProcess:
-    """Context manager that runs `python -m ensemble_runtime serve`.
+    """Context manager that runs `ensemble-runtime serve`.
 
     The child receives SIGTERM when this process dies for any reason. It has its own process group, so that Ctrl-C
     reaches only the CLI, which then shuts it down gracefully.
     """
 
-    def __init__(self, config: RuntimeConfig, *, log: int = 2, process: subprocess.Popen[bytes] | None = None) -> None:
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        *,
+        log: int = 2,
+        log_level: str = "WARNING",
+        updates: Path | None = None,
+        postpones_tuning: bool = False,
+    ) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
         Args:
-            log: The file descriptor for the runtime's output.
-            process: The result of `prestart_runtime`, instead of a new process.
+            log: The file descriptor for the runtime's output. In a notebook, `sys.stderr` may have none.
+            updates: The file that will hold an `Update`.
+            postpones_tuning: Start on the reference models, and switch engines while serving.
         """
         self._config = config
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
         self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
-        self._process = process or _spawn_runtime(log=log)
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError), self._process.stdin:  # it exited early; the exit code gives the cause
-            self._process.stdin.write(config.model_dump_json(by_alias=True).encode())
+
+        arguments = [] if updates is None else ["--updates", str(updates)]
+        variables = {REPORTED_VARIABLE: "1"}
+        if postpones_tuning:
+            variables[PROVISIONAL_VARIABLE] = "1"
+        stop_seconds = config.serving.drain_ms / 1000 + _GRACE_SECONDS
+        subcommand = start_subcommand(
+            SERVE,
+            config,
+            *arguments,
+            output=log,
+            log=log,
+            log_level=log_level,
+            variables=variables,
+            stop_seconds=stop_seconds,
+        )
+        self._cleanup = ExitStack()
+        self._process = self._cleanup.enter_context(subcommand)
 
     def __enter__(self) -> Self:
         """Return the running process."""
@@ -123,7 +109,7 @@ class RuntimeProcess:
         with progress(quiet=quiet) as bar:
             task = bar.add_task("loading", total=total, detail=f"0 of {total} cells")
             while not is_ready(self.url, own=True):
-                if (code := self._process.poll()) is not None:
+                if (code := self._process.wait(0)) is not None:
                     raise RuntimeEndedError(code)
                 states = _list_cell_states(self.url)
                 if any(state != "Starting" for state in states):
@@ -138,10 +124,10 @@ class RuntimeProcess:
         Raises:
             RuntimeEndedError: The exit code is not 0.
         """
-        with suppress(subprocess.TimeoutExpired):
-            if code := self._process.wait(seconds):
-                raise RuntimeEndedError(code)
-        return self._process.returncode is not None
+        code = self._process.wait(seconds)
+        if code:
+            raise RuntimeEndedError(code)
+        return code is not None
 
     def read_statistics(self) -> Any:
         """Return the model's statistics. The metrics port, if there is one, needs no API key.
@@ -155,13 +141,7 @@ class RuntimeProcess:
 
     def stop(self) -> None:
         """Send SIGTERM and wait; kill the runtime after the drain time plus a grace period, or on Ctrl-C."""
-        if self._process.poll() is None:
-            self._process.terminate()
-            try:
-                self._process.wait(self._config.serving.drain_ms / 1000 + _GRACE_SECONDS)
-            except (subprocess.TimeoutExpired, KeyboardInterrupt):
-                self._process.kill()
-                self._process.wait()
+        self._cleanup.close()
 
 
 def require_free_port(host: str, port: int) -> None:
@@ -255,9 +235,7 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
             so_far = f", best so far {format_number(best)} rows/s" if best else ""
             bar.update(task, completed=i, detail=f"plan {i + 1} of {len(plans)}{so_far}")
             try:
-                with serve_privately(prepared, plan, quiet=True) as server:
-                    result = generate_load(server, _choose_saturating_load(server, plan))
-                trials.append(PlanTrial(plan, result.rows_per_second))
+                trials.append(PlanTrial(plan, _measure_rate(prepared, plan)))
             except EnsembleError as error:
                 note(f"plan {plan.digest}: {error}")
                 failures.append(error)
@@ -267,21 +245,14 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
     return trials
 
 
-@contextmanager
-def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False) -> Iterator[ServedModel]:
-    """Serve a plan on a free loopback port, so that it can run next to a server of the same ensemble.
-
-    Args:
-        prepared: The ensemble and its digests.
-        plan: The plan to serve.
-        quiet: Hide the progress bar.
-    """
+def _measure_rate(prepared: PlanningInput, plan: Plan) -> float:
+    """Return the rows per second of a plan with its online settings. A free port lets it run beside `up`."""
     config = local_runtime_config(prepared, plan, Listen(host=_HOST, port=find_free_port(_HOST)))
     config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
     with RuntimeProcess(config) as runtime:
-        runtime.wait_until_ready(quiet=quiet)
-        server = discover_model(runtime.url, prepared.ensemble.metadata.name)
-        yield restore_examples(server, prepared.ensemble.spec)
+        runtime.wait_until_ready(quiet=True)
+        server = restore_examples(discover_model(runtime.url, config.name), prepared.ensemble.spec)
+        return generate_load(server, _choose_saturating_load(server, plan)).rows_per_second
 
 
 def _choose_saturating_load(server: ServedModel, plan: Plan) -> Load:

@@ -19,7 +19,6 @@ from ensemblectl.local.serving import (
     RuntimeProcess,
     Terminated,
     local_runtime_config,
-    prestart_runtime,
     raise_on_sigterm,
     require_free_port,
 )
@@ -67,7 +66,6 @@ def serve_manifest(
         raise_on_sigterm(),
         suppress(Terminated),
         create_update_file() if watch else nullcontext() as updates,
-        prestart_runtime("INFO" if verbose else "WARNING", updates, postpones_tuning=quick) as process,
     ):
         prepared = prepare_planning(file, profiles, quick=quick, data=data)
         timer.end(Stage.PROFILING)
@@ -77,7 +75,8 @@ def serve_manifest(
         plan = deployment.plan
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
         watcher = None if updates is None else ManifestWatcher(file, prepared, plan, deployment.config, updates)
-        with RuntimeProcess(deployment.config, process=process) as runtime:
+        log_level = "INFO" if verbose else "WARNING"
+        with RuntimeProcess(deployment.config, log_level=log_level, updates=updates, postpones_tuning=quick) as runtime:
             runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
             timer.end(Stage.LOADING)
             note(timer.describe())

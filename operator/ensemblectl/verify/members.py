@@ -20,7 +20,9 @@ from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.client.server import ServedModel
 from ensemblectl.host.client import run_runtime_command
-from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
+from ensemblectl.host.pool import HOSTS
+from ensemblectl.host.preloading import find_libraries
+from ensemblectl.local.private_server import OfflineServer, plan_few_rows, to_offline_manifest
 from ensemblectl.messages import note_if_no_tty, progress
 from ensemblectl.predict.run import predict_with_progress
 from ensemblectl.verify.commands import VERIFY, DataFile, LibraryCheckRequest, MemberCheck, PhotoFiles
@@ -77,9 +79,10 @@ def start_server(manifest: Manifest) -> closing[OfflineServer]:
     spec = manifest.ensemble.spec
     if spec.devices.simulated:
         raise ManifestError("devices.simulated: simulated devices run no model; remove them to verify the ensemble")
+    HOSTS.expect_libraries(find_libraries(VERIFY, spec))
     # Stored samples may be out of date, and would then keep the server from starting.
     offline = to_offline_manifest(update_spec(manifest, verification=None), cascade=False)
-    return closing(OfflineServer(offline, (), quick=True))
+    return closing(OfflineServer(offline, (), make_plan=plan_few_rows))
 
 
 def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:

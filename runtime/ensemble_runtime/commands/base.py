@@ -41,6 +41,7 @@ class Command(Generic[Request, Result]):
             a keyword. It returns one result or an iterator of results. A command without results returns its exit code.
         forks: Whether the handler forks, so that no library may start threads on import.
         emits: Whether the handler also receives `emit`, a function that prints a result at once.
+        preload: Modules that the handler imports late, and that a fork server may import for it.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Command(Generic[Request, Result]):
     options: tuple[Option, ...] = ()
     forks: bool = False
     emits: bool = False
+    preload: tuple[str, ...] = ()
 
 
 _USER_CACHE = os.path.expanduser("~/.cache")  # noqa: PTH111 - Path raises if a pod's user has no home

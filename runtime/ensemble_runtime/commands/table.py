@@ -47,6 +47,7 @@ _SIDECAR_OPTIONS = (
     Option("--file", action="append", required=True, metavar="NAME", help="a member, or spec.verification"),
 )
 _POD_OPTIONS = (CACHE, _PINS, _TERMINATION_MESSAGE)
+_PROFILER = ("ensemble_runtime.profiling.profiler",)
 
 # Each entry has the name, the help and the handler on its first line, and the request and the result on its second.
 # fmt: off
@@ -68,7 +69,7 @@ UPLOAD = Command(
 )
 PROFILE = Command(
     "profile", "profile members on devices", "ensemble_runtime.handlers:profile_members",
-    profiling.ProfileRequest, Report, _POD_OPTIONS, forks=True,
+    profiling.ProfileRequest, Report, _POD_OPTIONS, forks=True, preload=_PROFILER,
 )
 PROFILE_TRANSFORMS = Command(
     "profile-transforms", "profile transforms", "ensemble_runtime.handlers:profile_chain",
@@ -76,7 +77,7 @@ PROFILE_TRANSFORMS = Command(
 )
 CHECK = Command(
     "check", "validate members against a manifest", "ensemble_runtime.handlers:check_members",
-    profiling.CheckRequest, profiling.CheckResult, (CACHE,), forks=True,
+    profiling.CheckRequest, profiling.CheckResult, (CACHE,), forks=True, preload=_PROFILER,
 )
 LENGTHS = Command(
     "lengths", "find the maximum input length of members", "ensemble_runtime.handlers:find_lengths",

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -37,7 +36,6 @@ from ensemble_runtime.profiling.batches import read_sample
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
 from ensemble_runtime.util.optional_dependencies import preload
-from ensemble_runtime.util.process import die_with_parent
 
 logger = logging.getLogger(__name__)
 
@@ -142,8 +140,6 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             raise ManifestError(
                 f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
             )
-    if request.quick:  # the caller's thread may exit without ending this process
-        die_with_parent(os.getppid())
     _preload_boosters(request.members)
     known = {point.batch_size: point.model_dump(by_alias=True) for point in request.known}
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))

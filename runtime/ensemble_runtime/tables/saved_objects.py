@@ -44,14 +44,23 @@ class SavedObject:
 
 def identify_saved_object(path: Path) -> SavedObject | None:
     """Return what a pickle or a skops file holds, and None for any other or an unreadable file."""
-    try:
-        with closing(read_chunks(path)) as chunks:
-            start = next(chunks, b"")
-    except READ_ERRORS:
-        return None
+    start = _read_start(path)
     if match := _SKOPS_CLASS.match(start):
         return SavedObject(match[2].decode(), match[1].decode(), may_hold_estimator=True)
     return _identify_pickle(start, path.parent) if _PICKLE.match(start) else None
+
+
+def list_saved_libraries(path: Path) -> tuple[str, ...]:
+    """Return the libraries of tabular models that the start of a pickle or of a skops file refers to."""
+    return tuple(sorted({name.decode() for name in _MODEL_MODULE.findall(_read_start(path))}))
+
+
+def _read_start(path: Path) -> bytes:
+    try:
+        with closing(read_chunks(path)) as chunks:
+            return next(chunks, b"")
+    except READ_ERRORS:
+        return b""
 
 
 def is_pickle_header(header: bytes) -> bool:

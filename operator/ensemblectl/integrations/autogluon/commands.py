@@ -11,6 +11,7 @@ from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.integrations.autogluon.options import FOLD_FORMAT
 from ensemblectl.verify.commands import DataFile, MemberCheck
 
 
@@ -37,13 +38,20 @@ class PredictorCheckRequest(Schema):
     unserved_rows: tuple[int, ...] = Field((), description="The rows that the server rejects. AutoGluon tries them.")
 
 
+_LIBRARIES = ("autogluon.tabular", *FOLD_FORMAT.preload)
 IMPORT_PREDICTOR = Command(
     "autogluon import",
     "import a predictor",
     f"{__package__}.conversion.predictor:import_predictor",
     PredictorImportRequest,
     Report,
+    preload=_LIBRARIES,
 )
 CHECK_PREDICTOR = Command(
-    "autogluon verify", "compare with it", f"{__package__}.check:check_predictor", PredictorCheckRequest, MemberCheck
+    "autogluon verify",
+    "compare with it",
+    f"{__package__}.check:check_predictor",
+    PredictorCheckRequest,
+    MemberCheck,
+    preload=_LIBRARIES,
 )

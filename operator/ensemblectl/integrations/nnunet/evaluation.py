@@ -33,7 +33,7 @@ from ensemblectl.integrations.nnunet.masks import (
     write_masks,
 )
 from ensemblectl.integrations.nnunet.report import MaskEvaluationReport, VariantScores, find_lowest_dice
-from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
+from ensemblectl.local.private_server import OfflineServer, plan_few_rows, to_offline_manifest
 from ensemblectl.manifest_editor import set_transform, to_flow_yaml
 from ensemblectl.manifest_file import edit_manifest
 from ensemblectl.messages import note, note_if_no_tty
@@ -64,7 +64,7 @@ class _Runner:
         spec = manifest.ensemble.spec
         folder = self._scratch / str(len(self.runs))
         note_if_no_tty(f"predicting {len(self._cases)} cases with {_describe_variant(spec)}")
-        with closing(OfflineServer(to_offline_manifest(manifest), self._profiles, quick=True)) as server:
+        with closing(OfflineServer(to_offline_manifest(manifest), self._profiles, make_plan=plan_few_rows)) as server:
             masks = write_masks(server.model, self._cases, folder, get_file_ending(spec))
         self.runs.append(_Run(spec, masks))
         return masks

@@ -1,0 +1,123 @@
+"""The client's handles of a host, and of the processes that it forks."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import tempfile
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from functools import partial
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from ensemble_runtime.util.process import die_with_parent
+from ensemblectl.host.libraries import Libraries
+from ensemblectl.host.protocol import GROUP_SIGNALS, ForkRequest
+
+_MAX_LOG_BYTES = 4096
+
+
+@dataclass(frozen=True)
+class Interpreter:
+    """A Python executable, and the state that it starts with."""
+
+    python: Path
+    variables: Mapping[str, str]
+    directory: Path
+
+
+class Host:
+    """A running fork server.
+
+    Attributes:
+        libraries: What it has imported for all requests so far.
+    """
+
+    def __init__(self, interpreter: Interpreter) -> None:
+        self.interpreter = interpreter
+        self.libraries = Libraries()
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
+        self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        # The host dies with the thread that starts it, and the caller's thread may be short-lived.
+        self._parent_thread = ThreadPoolExecutor(1, "ensemblectl-host")
+        with theirs:
+            self._process = self._parent_thread.submit(self._spawn, theirs).result()
+
+    def _spawn(self, control: socket.socket) -> subprocess.Popen[bytes]:
+        signal.pthread_sigmask(signal.SIG_BLOCK, GROUP_SIGNALS)  # the host inherits the mask of this thread
+        return subprocess.Popen(
+            [self.interpreter.python, "-P", "-m", "ensemblectl.host.server"],
+            stdin=control.fileno(),
+            stdout=self._log,
+            stderr=self._log,
+            env=self.interpreter.variables,
+            preexec_fn=partial(die_with_parent, os.getpid()),
+        )
+
+    @property
+    def is_alive(self) -> bool:
+        return self._process.poll() is None
+
+    def fork(self, request: ForkRequest, streams: Sequence[int]) -> HostedProcess:
+        """Start a process with these descriptors as its standard input, output and error."""
+        channel, theirs = Pipe()
+        with suppress(OSError):  # the host has exited, which `HostedProcess.wait` reports
+            with theirs:
+                socket.send_fds(self._control, [b"\0"], [theirs.fileno(), *streams])
+            channel.send_bytes(json.dumps(asdict(request)).encode())
+        return HostedProcess(self, channel, log=streams[2])
+
+    def report_exit(self, log: int) -> int:
+        """Wait for a host that has failed, copy the end of its output to a descriptor, and return its exit code."""
+        code = self._process.wait()
+        with suppress(OSError, ValueError):  # either file may be closed
+            size = os.fstat(self._log.fileno()).st_size
+            os.write(log, os.pread(self._log.fileno(), _MAX_LOG_BYTES, max(0, size - _MAX_LOG_BYTES)))
+        return code or 1  # a library may exit with 0 while it is imported
+
+    def close(self) -> None:
+        """Kill the host, which has nothing to save, and wait for its exit."""
+        self._process.kill()
+        self._process.wait()
+        self._control.close()
+        self._log.close()
+        self._parent_thread.shutdown(wait=False)
+
+
+class HostedProcess:
+    """A subcommand that a host runs."""
+
+    def __init__(self, host: Host, channel: Connection, log: int) -> None:
+        self._host = host
+        self._channel = channel
+        self._log = log
+        self._exit_code: int | None = None
+        self._client_pid = os.getpid()
+
+    def wait(self, seconds: float | None = None) -> int | None:
+        """Return the exit code, which is negative after a signal, or None if the process still runs after `seconds`."""
+        if self._exit_code is None and self._channel.poll(seconds):
+            try:
+                self._exit_code = int(self._channel.recv_bytes())
+            except (EOFError, OSError):
+                self._exit_code = self._host.report_exit(self._log)
+        return self._exit_code
+
+    def stop(self, seconds: float) -> None:
+        """Send SIGTERM unless the process has exited, and SIGKILL after `seconds` or on Ctrl-C."""
+        if os.getpid() != self._client_pid:  # a fork of the user's program is exiting
+            return
+        with self._channel:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                with suppress(OSError):  # it has exited
+                    self._channel.send_bytes(b"%d" % number)
+                # The wait is bounded, because a host forwards no signal while it imports a library.
+                with suppress(KeyboardInterrupt):
+                    self.wait(seconds)

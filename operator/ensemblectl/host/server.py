@@ -1,0 +1,148 @@
+"""The host's process: `python -m ensemblectl.host.server`, with the client's socket as its standard input."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import os
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection, wait
+from typing import NoReturn
+
+from ensemble_runtime.util.optional_dependencies import preload, reduce_garbage_collection
+from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.trust import trust_private_authorities
+from ensemblectl.host.protocol import DESCRIPTOR_COUNT, GROUP_SIGNALS, ForkRequest
+
+
+class ForkServer:
+    """Forks a process for each request, forwards signals to it, and returns its exit code."""
+
+    def __init__(self, control: socket.socket) -> None:
+        self._control = control
+        self._pid = os.getpid()
+        self._channels: dict[int, Connection] = {}
+        """By pid. An entry goes when its process is reaped, so no signal can reach a reused pid."""
+        self._wakeups, self._wakeup_writer = socket.socketpair()
+
+    def run(self) -> None:
+        """Serve until the client closes its socket."""
+        self._wakeup_writer.setblocking(False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        while True:
+            open_channels = [channel for channel in self._channels.values() if not channel.closed]
+            readable = wait([self._control, self._wakeups, *open_channels])
+            for pid, channel in self._channels.items():
+                if channel in readable:
+                    _forward_signal(channel, pid)
+            if self._wakeups in readable:
+                self._wakeups.recv(4096)
+                self._reap_processes()
+            if self._control in readable:
+                _, descriptors, _, _ = socket.recv_fds(self._control, 1, DESCRIPTOR_COUNT)
+                if not descriptors:
+                    return
+                self._start_process(Connection(descriptors[0]), descriptors[1:])
+
+    def _start_process(self, channel: Connection, streams: Sequence[int]) -> None:
+        with suppress(EOFError):  # the client was interrupted
+            request = ForkRequest(**json.loads(channel.recv_bytes()))
+            _import_modules(request)
+            pid = os.fork()
+            self._channels[pid] = channel
+            if pid == 0:
+                self._run_child(request, streams)
+        for stream in streams:
+            os.close(stream)
+
+    def _reap_processes(self) -> None:
+        for pid in list(self._channels):
+            exited, status = os.waitpid(pid, os.WNOHANG)
+            if not exited:
+                continue
+            with self._channels.pop(pid) as channel, suppress(OSError):  # the client may have closed it
+                channel.send_bytes(b"%d" % os.waitstatus_to_exitcode(status))
+
+    def _run_child(self, request: ForkRequest, streams: Sequence[int]) -> NoReturn:
+        """Run the subcommand, and exit without finalizing the interpreter, which takes long with large libraries."""
+        code = 1
+        try:
+            self._detach_child(request, streams)
+            code = _run_subcommand(request.arguments)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            try:
+                atexit._run_exitfuncs()
+                _flush_streams()
+            finally:
+                os._exit(code)
+
+    def _detach_child(self, request: ForkRequest, streams: Sequence[int]) -> None:
+        """Give a forked process the state that a new interpreter would have."""
+        atexit._clear()  # the host's libraries still need what these functions would delete
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for inherited in (self._control, self._wakeups, self._wakeup_writer, *self._channels.values()):
+            inherited.close()
+        for number, stream in enumerate(streams):
+            os.dup2(stream, number)
+            os.close(stream)
+        os.environ.update(request.variables)
+        if request.is_server:
+            os.setpgid(0, 0)
+        die_with_parent(self._pid, signal.SIGTERM if request.is_server else signal.SIGKILL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
+
+
+def _forward_signal(channel: Connection, pid: int) -> None:
+    try:
+        number = int(channel.recv_bytes())
+    except (EOFError, OSError):
+        channel.close()
+        number = signal.SIGKILL
+    os.kill(pid, number)
+
+
+def _import_modules(request: ForkRequest) -> None:
+    for module in ("ensemble_runtime.__main__", *request.modules):
+        with suppress(Exception):  # the subcommand repeats the import if it needs the module, and reports the error
+            preload([module], request.hidden)
+    _flush_streams()  # a child would write the buffered text among its results
+    gc.freeze()  # the collector would otherwise write into pages that all children share
+
+
+def _run_subcommand(arguments: Sequence[str]) -> int:
+    from ensemble_runtime.__main__ import main as run_runtime
+
+    try:
+        return run_runtime(arguments)
+    except SystemExit as exit_request:
+        if isinstance(exit_request.code, int | None):
+            return exit_request.code or 0
+        raise
+
+
+def _flush_streams() -> None:
+    sys.stdout.flush()
+    sys.stderr.flush()
+
+
+def main() -> None:
+    """Run a host."""
+    # Libraries read these settings when they are imported.
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # its threads would not survive a fork
+    trust_private_authorities()
+    reduce_garbage_collection()
+    ForkServer(socket.socket(fileno=os.dup(0))).run()
+
+
+if __name__ == "__main__":
+    main()
