@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.commands import profiling
-from ensemble_runtime.commands.base import Report
 from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
+from ensemble_runtime.commands.partition_records import PartitionProgress, PartitionReport
+from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress, TransformRecord
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.devices import discovery
@@ -73,7 +74,7 @@ def _pin_member(member: Member, path: Path | None) -> Member:
 
 def profile_members(
     request: profiling.ProfileRequest, cache: Path, pins: Path | None, termination_message: Path | None
-) -> Iterator[Report]:
+) -> Iterator[MemberRecord | ProfilingProgress]:
     """Yield the records of `profiler.profile`, and keep the results in the termination message."""
     from ensemble_runtime.profiling.profiler import profile
 
@@ -83,20 +84,19 @@ def profile_members(
     request = request.model_copy(update={"members": members})
     no_memory = {device.name: 0 for device in request.devices}  # memory needs are unknown until profiled
     request = request.model_copy(update={"devices": discovery.resolve_slots(request.devices, no_memory)})
-    measured: dict[tuple[object, ...], dict[str, Any]] = {}
+    measured: dict[tuple[object, ...], MemberRecord] = {}
     for record in profile(request, cache):
-        if key := keys.get(record.get("digest")):
-            record["digest"] = key
-        yield record
         if "seconds" in record:
-            # Written after every record, so that partial results survive an OOM kill of the container.
-            measured[tuple(record[key] for key in ("digest", "deviceType", "precision", "batchSize"))] = record
+            record["digest"] = keys.get(record["digest"]) or record["digest"]
+            # Written for every record, so that partial results survive an OOM kill of the container.
+            measured[record["digest"], record["deviceType"], record["precision"], record["batchSize"]] = record
             report.write_message(report.pack([*measured.values()]), termination_message)
+        yield record
 
 
 def profile_chain(
     request: TransformProfileRequest, cache: Path, pins: Path | None, termination_message: Path | None
-) -> Iterator[Report]:
+) -> Iterator[TransformRecord]:
     """Yield the records of `profile_transforms`, and keep them in the termination message."""
     from ensemble_runtime.profiling.transforms import profile_transforms
 
@@ -107,7 +107,7 @@ def profile_chain(
 
 def partition_member(
     request: profiling.PartitionRequest, cache: Path, pins: Path | None, termination_message: Path | None, emit: Emit
-) -> Iterator[Report]:
+) -> Iterator[PartitionReport]:
     """Yield the records of `report_partitions`, and keep their profiles in the termination message."""
     from ensemble_runtime.partition.report import PROFILE_KEYS, report_partitions
 
@@ -119,7 +119,7 @@ def partition_member(
 
     def report_progress(done: int, total: int) -> None:
         if request.chart:  # interactive use
-            emit({"measured": done, "of": total})
+            emit(PartitionProgress(measured=done, of=total))
 
     for record in report_partitions(request, cache, report_progress):
         yield record
@@ -143,7 +143,7 @@ def find_lengths(request: profiling.DeviceRequest, cache: Path) -> Iterator[prof
     return measure_lengths(request.model_copy(update={"device": device}), cache)
 
 
-def list_devices(cores_per_device: int) -> list[Report]:
+def list_devices(cores_per_device: int) -> list[object]:
     """Return this machine's devices as a `RuntimeConfig` lists them."""
     devices = discovery.discover(cores_per_device)
     return [device.model_dump(mode="json", by_alias=True, exclude_defaults=True) for device in devices]

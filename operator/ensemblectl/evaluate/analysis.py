@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any
 
 import numpy as np
 
@@ -23,8 +22,22 @@ from ensemble_runtime.evaluation.selection import MIN_ROWS, MemberOutputs, find_
 from ensemble_runtime.evaluation.tasks import make_task
 from ensemble_runtime.members.postprocess import softmax
 from ensemblectl.evaluate.baseline_scores import compare_with_baseline, select_baseline_arrays
+from ensemblectl.evaluate.breakdown import describe_classes, describe_worst_rows
 from ensemblectl.evaluate.cascade_fitting import CascadeFitter
 from ensemblectl.evaluate.commands import EvaluationRequest
+from ensemblectl.evaluate.report import (
+    Analysis,
+    BaselineScores,
+    Disagreement,
+    ExactCascade,
+    FittedWeights,
+    MemberScores,
+    Scores,
+    Subset,
+    TooFewRows,
+    TunedCascade,
+    VariantScore,
+)
 from ensemblectl.tuning.configurations import Configuration, Option
 from ensemblectl.tuning.precision import count_rows_needed
 
@@ -36,7 +49,7 @@ _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """The target agreements for which the report lists a cascade."""
 
 
-def evaluate(request: EvaluationRequest) -> dict[str, Any]:
+def evaluate(request: EvaluationRequest) -> Analysis:
     """Evaluate members, the ensemble, and the ensemble without each of them."""
     try:
         with np.load(request.arrays, allow_pickle=False) as file:
@@ -98,20 +111,24 @@ class _Evaluation:
         if math.isnan(self._metric.reduce(self._statistics)):
             raise DataError(f"--labels: {self._metric.name} is undefined, because all labels are of one class or empty")
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> Analysis:
         """Return the report."""
         obstacle = self._subsets_skipped or self._explain_fixed_members()
-        found: dict[str, Any] = {
+        found: Analysis = {
             "rows": len(self._predictions),
-            **self._describe_baseline(),
             "labelled": self._truth is not None,
             "measure": self._metric.name,
-            "ensemble": self._score(self._predictions) | {"secondsPerRow": sum(self._costs)},
+            "ensemble": self._score(self._predictions, sum(self._costs)),
             "members": [self._member(i, can_leave_out=obstacle is None) for i in range(len(self._names))],
             "disagreement": self._disagreement(),
+            "nanRows": 0,
         }
+        if self._baseline:
+            found["baseline"] = self._describe_baseline()
         if self._task.break_down is not None:
-            found |= self._task.break_down(self._predictions).to_document(self._class_names)
+            breakdown = self._task.break_down(self._predictions)
+            found["classes"] = describe_classes(breakdown, self._class_names)
+            found["worstRows"] = describe_worst_rows(breakdown, self._class_names)
         if obstacle is not None:
             return found | {"subsetsSkipped": obstacle}
         has_costs = any(self._costs)  # a prediction log is evaluated without profiles
@@ -123,14 +140,17 @@ class _Evaluation:
             found["cascades"] = [self._describe_cascade(self._fitter.fit(target), target) for target in targets]
             if self._targets is not None:
                 found["wanted"] = self._requested_cascade(*self._targets)
-        return found | (self._weights() if self._truth is not None else {})
+        if self._truth is None:
+            return found
+        weights = self._weights()
+        if isinstance(weights, str):
+            return found | {"weightsSkipped": weights}
+        return found | {"weights": weights}
 
-    def _describe_baseline(self) -> dict[str, Any]:
-        if not self._baseline:
-            return {}
+    def _describe_baseline(self) -> BaselineScores:
         task = make_task(self._baseline_outputs, self._rule, self._truth, self._baseline[0])
         served = task.arrange(self._baseline)
-        return {"baseline": compare_with_baseline(self._task, self._predictions, task, served, self._metric)}
+        return compare_with_baseline(self._task, self._predictions, task, served, self._metric)
 
     def _can_cascade(self) -> bool:
         # The stages of a cascade see rows, so the results of items cannot calibrate it.
@@ -196,40 +216,41 @@ class _Evaluation:
         own[0] = apply_link(self._outputs[0].link, own[0])
         return self._task.arrange([softmax(own[0])] if self._rule.predictions is Predictions.LOGITS else own)
 
-    def _score(self, predictions: Array) -> dict[str, Any]:
+    def _score(self, predictions: Array, seconds: float) -> Scores:
         scores = {metric.name: metric.score(predictions) for metric in self._metrics}
-        found = {"score": scores[self._metric.name], "metrics": {k: v for k, v in scores.items() if math.isfinite(v)}}
+        defined = {name: score for name, score in scores.items() if math.isfinite(score)}
+        found = Scores(score=scores[self._metric.name], metrics=defined, secondsPerRow=seconds)
         if self._task.is_classifier and self._truth is not None and (bins := calibration(predictions, self._truth)):
             found |= {"calibrationError": bins.error, "calibration": [list(place) for place in bins.bins]}
         return found
 
-    def _member(self, member: int, *, can_leave_out: bool) -> dict[str, Any]:
-        found = {"name": self._names[member], "secondsPerRow": self._costs[member]}
-        found |= self._score(self._predict_alone(member))
+    def _member(self, member: int, *, can_leave_out: bool) -> MemberScores:
+        scores = self._score(self._predict_alone(member), self._costs[member])
+        found: MemberScores = {"name": self._names[member], **scores}
         others = [i for i in range(len(self._names)) if i != member]
         if others and can_leave_out:
             found["without"] = self._compare(self._metric.measure(self._combine(others)))
         return found
 
-    def _compare(self, statistics: Array) -> dict[str, Any]:
+    def _compare(self, statistics: Array) -> VariantScore:
         """Compare the statistics of a variant with those of the full ensemble."""
         is_chance = self._metric.is_within_chance(statistics, self._statistics)
         return {"score": self._metric.reduce(statistics), "withinChance": is_chance}
 
-    def _disagreement(self) -> dict[str, Any]:
+    def _disagreement(self) -> Disagreement:
         """Return the pairwise disagreement, and for decisions the share of rows on which any two members differ."""
         comparison, count = self._task.comparison, len(self._names)
         summaries = [comparison.summarize(self._predict_alone(member)) for member in range(count)]
         pairs = np.zeros((count, count))
         for i, j in zip(*np.triu_indices(count, 1), strict=True):
             pairs[i, j] = pairs[j, i] = comparison.disagreement(summaries[i], summaries[j])
-        found = {"measure": comparison.name, "pairs": pairs.tolist()}
+        found: Disagreement = {"measure": comparison.name, "pairs": pairs.tolist()}
         if comparison.name != "agreement":
             return found
         differs = np.any([comparison.compare(summaries[0], other) < 1 for other in summaries], axis=0)
         return found | {"rows": float(differs.mean())}
 
-    def _frontier(self) -> Sequence[dict[str, Any]]:
+    def _frontier(self) -> list[Subset]:
         subsets = find_frontier(
             lambda chosen: self._metric.loss(self._metric.measure(self._combine(chosen))),
             lambda chosen: self._objective.loss(self._objective.measure(self._combine(chosen))),
@@ -237,12 +258,15 @@ class _Evaluation:
             self._work,
         )
         return [
-            {"members": [self._names[i] for i in subset], "secondsPerRow": sum(self._costs[i] for i in subset)}
-            | self._compare(self._metric.measure(self._combine(subset)))
+            {
+                "members": [self._names[i] for i in subset],
+                "secondsPerRow": sum(self._costs[i] for i in subset),
+                **self._compare(self._metric.measure(self._combine(subset))),
+            }
             for subset in subsets
         ]
 
-    def _cascade(self) -> dict[str, Any]:
+    def _cascade(self) -> ExactCascade:
         """Return the cost of a cascade in which rows exit only when their class is certain."""
         weights = dict(zip(self._names, self._members.weights, strict=True))
         costs = dict(zip(self._names, self._costs, strict=True))
@@ -253,9 +277,10 @@ class _Evaluation:
         seconds = float(ran.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(ran.sum(axis=0).mean()), "secondsPerRow": seconds}
 
-    def _describe_cascade(self, cascade: Configuration, agreement: float) -> dict[str, Any]:
+    def _describe_cascade(self, cascade: Configuration, agreement: float) -> TunedCascade:
         served, loads = self._fitter.simulate(cascade)
         seconds = sum(option.estimate_seconds(load) for option, load in zip(self._options, loads, strict=True))
+        variant = self._compare(self._metric.measure(self._task.arrange(served[:1])))
         return {
             "agreement": agreement,
             "stages": [[self._names[member] for member in stage] for stage in cascade.stages],
@@ -265,9 +290,11 @@ class _Evaluation:
             "membersPerRow": float(loads.sum()),
             "secondsPerRow": float(seconds),
             "underLoad": None,
-        } | self._compare(self._metric.measure(self._task.arrange(served[:1])))
+            "score": variant["score"],
+            "withinChance": variant["withinChance"],
+        }
 
-    def _requested_cascade(self, agreement: float, eased: float | None) -> dict[str, Any]:
+    def _requested_cascade(self, agreement: float, eased: float | None) -> TunedCascade | TooFewRows:
         """Describe the requested cascade, or the number of rows needed to find it."""
         if not self._has_rows_for(agreement):
             return {"agreement": agreement, "rowsNeeded": count_rows_needed(agreement, is_joint=True)}
@@ -280,14 +307,14 @@ class _Evaluation:
             description["underLoad"] = list(relaxed.thresholds)
         return description
 
-    def _weights(self) -> dict[str, Any]:
+    def _weights(self) -> FittedWeights | str:
         """Return the fitted weights with their cross-validated score, or the reason why there are none."""
         traits = rule_traits(self._rule.rule)
         name = self._rule.rule if traits.weighted else traits.weighted_variant
         if name is None:
-            return {"weightsSkipped": f"rule {self._rule.rule} has no weights"}
+            return f"rule {self._rule.rule} has no weights"
         if len(self._predictions) < MIN_ROWS:
-            return {"weightsSkipped": f"cross-validation needs at least {MIN_ROWS} labelled rows"}
+            return f"cross-validation needs at least {MIN_ROWS} labelled rows"
         rule, values = self._rule.model_copy(update={"rule": name}), self._values
         outputs = [output.model_copy(update={"rule": None}) for output in self._outputs]
         is_linear = rule_traits(name).linear
@@ -306,5 +333,4 @@ class _Evaluation:
         for counts, held_out in folds:
             statistics[held_out] = self._metric.measure(combine(counts))[held_out]
         members = dict(zip(self._names, fitted, strict=True))
-        found = {"rule": str(name), "members": members, "objective": self._objective.name}
-        return {"weights": found | self._compare(statistics)}
+        return {"rule": str(name), "members": members, "objective": self._objective.name, **self._compare(statistics)}

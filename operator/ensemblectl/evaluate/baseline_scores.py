@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
 from ensemble_runtime.evaluation.metrics import Array, Metric
 from ensemble_runtime.evaluation.tasks import Task
+from ensemblectl.evaluate.report import BaselineScores
 
 
 def select_baseline_arrays(arrays: Mapping[str, Array]) -> list[Array]:
@@ -17,7 +17,7 @@ def select_baseline_arrays(arrays: Mapping[str, Array]) -> list[Array]:
 
 def compare_with_baseline(
     task: Task, predictions: Array, baseline_task: Task, baseline: Array, metric: Metric
-) -> dict[str, Any]:
+) -> BaselineScores:
     """Return how far the two agree and, with labels, the baseline's scores.
 
     Each side has a task of its own, because each turns its scores into classes with its own threshold.
@@ -32,7 +32,7 @@ def compare_with_baseline(
     comparison = task.comparison
     similarities = comparison.compare(comparison.summarize(predictions), baseline_task.comparison.summarize(baseline))
     similarity = comparison.to_metric(predictions).reduce(similarities)
-    report: dict[str, Any] = {"comparison": {"measure": comparison.name, "score": similarity}}
+    report: BaselineScores = {"comparison": {"measure": comparison.name, "score": similarity}}
     if not task.metrics:
         return report
 

@@ -7,16 +7,14 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
-from typing import Any
 
 from rich.console import RenderableType
 
 from ensemble_runtime.util.formatting import format_number
+from ensemblectl.evaluate.report import ClassReport, EvaluationReport, WorstFile
 from ensemblectl.messages import format_names
 from ensemblectl.reports.html import table
 from ensemblectl.reports.terminal import titled_table
-
-Report = Mapping[str, Any]
 
 _METRIC_TITLES = {
     "f1": "F1",
@@ -48,7 +46,7 @@ figure img{display:block;width:100%;aspect-ratio:1;object-fit:contain;background
 """
 
 
-def render_breakdown(report: Report) -> Iterator[RenderableType]:
+def render_breakdown(report: EvaluationReport) -> Iterator[RenderableType]:
     """Yield terminal tables of the worst classes and the worst files, if the report has any."""
     classes = _rank_classes(report)
     if classes:
@@ -61,7 +59,7 @@ def render_breakdown(report: Report) -> Iterator[RenderableType]:
         yield titled_table("Worst files", columns, rows, left=3)
 
 
-def render_breakdown_html(report: Report, thumbnails: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
+def render_breakdown_html(report: EvaluationReport, thumbnails: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
     """Yield the heading and the HTML of each section. `thumbnails` has JPEG images by file name."""
     if report.get("classes"):
         yield "Classes", _render_classes(_rank_classes(report))
@@ -70,10 +68,10 @@ def render_breakdown_html(report: Report, thumbnails: Mapping[str, bytes]) -> It
         yield "Worst photos" if thumbnails else "Worst files", f'<div class="files">{figures}</div>'
 
 
-def _rank_classes(report: Report) -> list[Report]:
+def _rank_classes(report: EvaluationReport) -> list[ClassReport]:
     """Sort the worst classes first. Those without labels come last, or a model's unused classes would fill the top."""
 
-    def rank(entry: Report) -> tuple[bool, float, int]:
+    def rank(entry: ClassReport) -> tuple[bool, float, int]:
         scores = (entry["metrics"][name] for name in _METRIC_TITLES if name in entry["metrics"])
         return entry["support"] == 0, next(scores, math.inf), -entry["support"]
 
@@ -84,7 +82,7 @@ def _title_classes(count: int, limit: int) -> str:
     return "Classes, worst first" if count <= limit else f"The {limit} worst of {count:,} classes"
 
 
-def _tabulate_classes(classes: Sequence[Report], name_length: int) -> tuple[list[str], list[list[str]]]:
+def _tabulate_classes(classes: Sequence[ClassReport], name_length: int) -> tuple[list[str], list[list[str]]]:
     metrics = [name for name in _METRIC_TITLES if any(name in entry["metrics"] for entry in classes)]
     columns = ["class", *(_METRIC_TITLES[name] for name in metrics), "support"]
     rows = []
@@ -94,7 +92,7 @@ def _tabulate_classes(classes: Sequence[Report], name_length: int) -> tuple[list
     return columns, rows
 
 
-def _render_classes(classes: Sequence[Report]) -> str:
+def _render_classes(classes: Sequence[ClassReport]) -> str:
     listed = classes[:_MAX_HTML_CLASSES]
     columns, rows = _tabulate_classes(listed, _MAX_NAME_LENGTH)
     lines = [[f'<span class="name">{escape(name)}</span>', *numbers] for name, *numbers in rows]
@@ -112,7 +110,7 @@ def _render_classes(classes: Sequence[Report]) -> str:
     return html
 
 
-def _render_file(entry: Report, thumbnail: bytes | None) -> str:
+def _render_file(entry: WorstFile, thumbnail: bytes | None) -> str:
     name = escape(_make_printable(entry["file"]))
     image = ""
     if thumbnail is not None:
@@ -122,9 +120,9 @@ def _render_file(entry: Report, thumbnail: bytes | None) -> str:
     return f"<figure>{image}<figcaption><strong>{name}</strong>{lines}</figcaption></figure>"
 
 
-def _describe_file(entry: Report) -> dict[str, str]:
+def _describe_file(entry: WorstFile) -> dict[str, str]:
     """Return a file's label, prediction and score by their titles."""
-    facts = {key: _format_values(entry[key]) for key in ("label", "prediction")}
+    facts = {"label": _format_values(entry["label"]), "prediction": _format_values(entry["prediction"])}
     for name, score in entry["metrics"].items():
         facts[_METRIC_TITLES[name]] = f"{score:.3f}"
     return facts

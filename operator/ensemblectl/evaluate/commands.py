@@ -6,8 +6,9 @@ from pathlib import Path
 
 from pydantic import Field
 
-from ensemble_runtime.commands.base import Command, Report
+from ensemble_runtime.commands.base import Command
 from ensemble_runtime.config import Combination, Schema, TensorSpec
+from ensemblectl.evaluate.report import Analysis
 
 
 class EvaluatedMember(Schema):
@@ -48,5 +49,5 @@ EVALUATE = Command(
     "evaluate members individually and combined",
     "ensemblectl.evaluate.analysis:evaluate",
     EvaluationRequest,
-    Report,
+    Analysis,
 )

@@ -48,6 +48,7 @@ from ensemblectl.evaluate.manifest_updates import write_cascade, write_weights
 from ensemblectl.evaluate.rendering import (
     parse_metric,
 )
+from ensemblectl.evaluate.report import Disagreement, EvaluationReport
 from ensemblectl.evaluate.worst_files import name_worst_files
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.models import dump_config, fetch_digests
@@ -104,7 +105,7 @@ class Evaluation:
     """The report of an evaluation, and what is needed to write its results into the manifest."""
 
     name: str
-    report: dict[str, Any]
+    report: EvaluationReport
     predictions: _Predictions
     cascade: Cascade | None
     """The cascade whose thresholds were tuned."""
@@ -152,7 +153,7 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         report["log"] = counts
 
     if predictions.baseline is not None:
-        report["log"] = predictions.baseline.counts
+        report["log"] = dict(predictions.baseline.counts)
     if report["nanRows"]:
         warn(
             f"{report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
@@ -195,7 +196,7 @@ def _predict_rows(manifest: Manifest, data: Path, profiles: Sequence[Path], held
 
 def _evaluate_items(
     manifest: Manifest, output: TensorSpec, options: EvaluateOptions
-) -> tuple[_Predictions, dict[str, Any]]:
+) -> tuple[_Predictions, EvaluationReport]:
     """Evaluate the results of whole items, for transforms that merge the outputs of rows."""
     spec = manifest.ensemble.spec
     if options.agreement is not None or (options.write and _has_thresholds(spec.combination.cascade)):
@@ -217,7 +218,7 @@ def _evaluate_items(
 
 def _evaluate_logged_items(
     ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions
-) -> tuple[_Predictions, dict[str, Any]]:
+) -> tuple[_Predictions, EvaluationReport]:
     """Score the results as they were served. The server has no result of a single member for a merged item."""
     logged, counts = _read_log(ensemble, output, options)
     # The runtime scores an ensemble beside its members, so the results also stand in for one member.
@@ -228,13 +229,18 @@ def _evaluate_logged_items(
     alone = spec.model_copy(update={"members": (stand_in,)})
     skipped = {"subsetsSkipped": "the log has no results of single members if a transform merges them; use --data"}
     report = _evaluate(alone, predictions, None, _parse_metric_option(options), settings={"areItems": True, **skipped})
-    disagreement = {"measure": report["disagreement"]["measure"], "pairs": []}
-    return logged, report | skipped | {"members": [], "disagreement": disagreement, "log": counts}
+    disagreement = Disagreement(measure=report["disagreement"]["measure"], pairs=[])
+    return logged, report | {
+        "subsetsSkipped": skipped["subsetsSkipped"],
+        "members": [],
+        "disagreement": disagreement,
+        "log": counts,
+    }
 
 
 def _read_log(
     ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions
-) -> tuple[_Predictions, Mapping[str, Any]]:
+) -> tuple[_Predictions, dict[str, int]]:
     """Return the logged predictions that have a label, and the counts of the log's rows."""
     import_pyarrow()
     from ensemblectl.data.prediction_log import join_log
@@ -242,7 +248,7 @@ def _read_log(
     labels = Path(options.labels or "")
     digests = _find_digests(ensemble.spec)
     joined = join_log(ensemble, str(options.data), labels, options.reading.text_format, output, digests)
-    return _Predictions(joined.held_out, joined.outputs, None), joined.counts
+    return _Predictions(joined.held_out, joined.outputs, None), dict(joined.counts)
 
 
 def _read_logged_requests(
@@ -358,7 +364,7 @@ def _evaluate(
     metric: str | None,
     *,
     settings: Mapping[str, object] = MappingProxyType({}),
-) -> dict[str, Any]:
+) -> EvaluationReport:
     """Return the runtime's report. `settings` are further fields of its request."""
     held_out = predicted.held_out
     result = predicted.outputs
@@ -396,11 +402,14 @@ def _evaluate(
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "arrays.npz"
         write_npz(file, arrays)
-        (report,) = run_runtime_command(EVALUATE, parse_request(EvaluationRequest, request | {"arrays": file}))
+        (analysis,) = run_runtime_command(EVALUATE, parse_request(EvaluationRequest, request | {"arrays": file}))
+    report: EvaluationReport = {"output": output.name, **analysis}
+    if output.kind:
+        report["kind"] = output.kind.value
     if "cascade" in report and (error := explain_invalid_cascade(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         report["cascade"]["refused"] = error
     name_worst_files(report, held_out.files)
-    return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
+    return report
 
 
 def _get_costs(predicted: _Predictions, member: str) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +12,13 @@ from ensemble_runtime.errors import DataError
 from ensemblectl.evaluate.rendering import (
     has_better_weights,
 )
+from ensemblectl.evaluate.report import EvaluationReport, TunedCascade
 from ensemblectl.manifest_editor import set_cascade, set_weights, to_flow_yaml
 from ensemblectl.manifest_file import edit_manifest, read_manifest
 from ensemblectl.messages import note
 
 
-def write_weights(file: Path, report: Mapping[str, Any]) -> bool:
+def write_weights(file: Path, report: EvaluationReport) -> bool:
     """Write the fitted weights into the manifest if they are significantly better, and return whether they are.
 
     Raises:
@@ -47,7 +47,7 @@ def write_weights(file: Path, report: Mapping[str, Any]) -> bool:
     return True
 
 
-def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> None:
+def write_cascade(file: Path, report: EvaluationReport, requested: Cascade) -> None:
     """Write the requested cascade into the manifest, with the stages and thresholds from the evaluation report.
 
     Raises:
@@ -72,7 +72,7 @@ def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> 
     note(f"wrote the cascade to {file}")
 
 
-def _with_tuned_fields(requested: Cascade, tuned: Mapping[str, Any]) -> Cascade:
+def _with_tuned_fields(requested: Cascade, tuned: TunedCascade) -> Cascade:
     changes: dict[str, Any] = {
         "stages": tuple(map(tuple, tuned["stages"])),
         "thresholds_of": Certainty(tuned["thresholdsOf"]),
@@ -81,5 +81,6 @@ def _with_tuned_fields(requested: Cascade, tuned: Mapping[str, Any]) -> Cascade:
         changes |= {"same_answer": None, "thresholds": tuple(tuned["thresholds"])}
         changes["reached"] = tuple(round(ratio, 4) for ratio in tuned["reached"])
     if requested.under_load is not None:
+        assert tuned["underLoad"] is not None
         changes["under_load"] = requested.under_load.model_copy(update={"thresholds": tuple(tuned["underLoad"])})
     return requested.model_copy(update=changes)

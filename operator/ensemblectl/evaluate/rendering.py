@@ -5,13 +5,21 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rich.console import Group, RenderableType
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.evaluate.breakdown_rendering import STYLE, render_breakdown, render_breakdown_html
+from ensemblectl.evaluate.report import (
+    EvaluationReport,
+    MemberScores,
+    Scores,
+    Subset,
+    TunedCascade,
+    VariantScore,
+)
 from ensemblectl.messages import format_duration
 from ensemblectl.reports.html import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
 from ensemblectl.reports.terminal import titled_table
@@ -20,7 +28,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.axis import Axis
 
-Report = Mapping[str, Any]
 Table = tuple[str, list[str], list[list[str]]]
 """The title, the column headers and the rows."""
 
@@ -75,7 +82,7 @@ def _display(name: str) -> _Display:
     return _METRICS.get(name) or _Display(f"coverage of {name.removeprefix('coverage')}% interval", True, True)
 
 
-def _title(report: Report) -> str:
+def _title(report: EvaluationReport) -> str:
     return _display(report["measure"]).title
 
 
@@ -96,18 +103,18 @@ def format_score(name: str, value: float) -> str:
     return f"{value:.3f}" if shown.higher_is_better or 0.1 <= abs(value) < 10 else format_number(value)
 
 
-def _format_variant(report: Report, variant: Report | None) -> str:
+def _format_variant(report: EvaluationReport, variant: VariantScore | None) -> str:
     """Format the score of a changed ensemble, with a mark if the change is not significant."""
     return "" if variant is None else format_score(report["measure"], variant["score"]) + " ~" * variant["withinChance"]
 
 
-def _scores(report: Report, entry: Report) -> dict[str, float]:
+def _scores(report: EvaluationReport, entry: Scores) -> dict[str, float]:
     """Return all metrics of the ensemble or a member, the main one first."""
     calibration = {"calibrationError": entry["calibrationError"]} if "calibrationError" in entry else {}
     return {report["measure"]: entry["score"], **entry.get("metrics", {}), **calibration}
 
 
-def has_better_weights(report: Report) -> bool:
+def has_better_weights(report: EvaluationReport) -> bool:
     """Return whether the fitted weights are significantly better than the manifest's."""
     weights = report.get("weights")
     if weights is None or weights["withinChance"]:
@@ -116,14 +123,14 @@ def has_better_weights(report: Report) -> bool:
     return bool(gain > 0 if _display(report["measure"]).higher_is_better else gain < 0)
 
 
-def render_evaluation(report: Report) -> RenderableType:
+def render_evaluation(report: EvaluationReport) -> RenderableType:
     """Render the members' scores, the Pareto frontier, the cascades, the classes and the conclusions."""
     tables = [_members_table(report), _frontier_table(report), _cascades_table(report)]
     shown = (titled_table(*parts) for parts in tables if parts[2])
     return Group(*shown, *render_breakdown(report), _describe_result(report), *_conclusions(report))
 
 
-def _describe_result(report: Report) -> str:
+def _describe_result(report: EvaluationReport) -> str:
     """Compare the ensemble with its best member."""
     name, rows = report["measure"], f"{report['rows']:,} rows of output '{report['output']}'"
     if not report["members"]:  # a log of merged items
@@ -136,7 +143,7 @@ def _describe_result(report: Report) -> str:
     return f"The ensemble's {_title(report)} is {whole} on {rows}; the best member, {best['name']}, has {own}."
 
 
-def _conclusions(report: Report) -> Iterator[str]:
+def _conclusions(report: EvaluationReport) -> Iterator[str]:
     """Yield the conclusions of an evaluation, one paragraph each."""
     yield from _describe_baseline(report)
     if report.get("nanRows"):
@@ -168,7 +175,7 @@ def _conclusions(report: Report) -> Iterator[str]:
         yield "A score marked ~ is within two standard errors of the full ensemble's."
 
 
-def _describe_baseline(report: Report) -> Iterator[str]:
+def _describe_baseline(report: EvaluationReport) -> Iterator[str]:
     baseline = report.get("baseline")
     if baseline is None:
         return
@@ -187,7 +194,7 @@ def _describe_baseline(report: Report) -> Iterator[str]:
     yield f"Its {_title(report)} is {scores}: the ensemble is {verdict}."
 
 
-def _describe_cascades(report: Report) -> Iterator[str]:
+def _describe_cascades(report: EvaluationReport) -> Iterator[str]:
     whole, count = report["ensemble"]["secondsPerRow"], len(report["members"])
     if (cascade := report.get("cascade")) is not None and cascade["secondsPerRow"] < _MAX_CASCADE_COST * whole:
         yield (
@@ -211,11 +218,12 @@ def _describe_cascades(report: Report) -> Iterator[str]:
     )
 
 
-def _members_table(report: Report) -> Table:
+def _members_table(report: EvaluationReport) -> Table:
     names = list(_scores(report, report["ensemble"]))
     columns = ["model", *(get_metric_title(name) for name in names), f"{_title(report)} without it", "time per row"]
     rows = []
-    for entry in ({"name": "ensemble"} | report["ensemble"], *report["members"]):
+    ensemble: MemberScores = {"name": "ensemble", **report["ensemble"]}
+    for entry in (ensemble, *report["members"]):
         scores, without = _scores(report, entry), _format_variant(report, entry.get("without"))
         cells = (format_score(name, scores[name]) if name in scores else "" for name in names)
         rows.append([entry["name"], *cells, without, format_duration(entry["secondsPerRow"])])
@@ -225,17 +233,17 @@ def _members_table(report: Report) -> Table:
     return title, columns, rows
 
 
-def _format_cost(report: Report, entry: Report) -> str:
+def _format_cost(report: EvaluationReport, entry: Subset | TunedCascade) -> str:
     return f"{entry['secondsPerRow'] / (report['ensemble']['secondsPerRow'] or 1.0):.0%}"
 
 
-def _frontier_table(report: Report) -> Table:
+def _frontier_table(report: EvaluationReport) -> Table:
     subsets = report.get("frontier", ())[-_MAX_SUBSETS:]
     rows = [[" + ".join(s["members"]), _format_variant(report, s), _format_cost(report, s)] for s in subsets]
     return "Best subsets for their cost (Pareto frontier)", ["members", _title(report), "device time"], rows
 
 
-def _cascades_table(report: Report) -> Table:
+def _cascades_table(report: EvaluationReport) -> Table:
     rows = [
         [
             f"{cascade['agreement']:g}",
@@ -250,7 +258,7 @@ def _cascades_table(report: Report) -> Table:
     return "Cascades by target agreement with the full ensemble", columns, rows
 
 
-def render_evaluation_html(name: str, report: Report, thumbnails: Mapping[str, bytes] | None = None) -> str:
+def render_evaluation_html(name: str, report: EvaluationReport, thumbnails: Mapping[str, bytes] | None = None) -> str:
     """Render an evaluation as HTML. `thumbnails` has JPEG images of the worst files, by name."""
     scores = _scores(report, report["ensemble"]) if report["labelled"] else {}
     summary = figures((_capitalize(_display(key).title), format_score(key, value), "") for key, value in scores.items())
@@ -274,7 +282,7 @@ def _to_html(parts: Table) -> str:
     return table(columns, ([escape(cell) for cell in row] for row in rows), title)
 
 
-def _label_score_axis(report: Report, axis: Axis) -> None:
+def _label_score_axis(report: EvaluationReport, axis: Axis) -> None:
     from matplotlib.ticker import MaxNLocator
 
     shown = _display(report["measure"])
@@ -284,7 +292,7 @@ def _label_score_axis(report: Report, axis: Axis) -> None:
     axis.set_major_formatter(lambda value, _: f"{value * (100 if shown.is_percentage else 1):,.6g}")
 
 
-def _scores_chart(report: Report) -> str:
+def _scores_chart(report: EvaluationReport) -> str:
     """Plot the score of each member alone, and of the ensemble without it."""
     members = report["members"]
 
@@ -300,7 +308,7 @@ def _scores_chart(report: Report) -> str:
     return chart("Scores of the ensemble and its members", draw, (400, 105 + 24 * len(members)))
 
 
-def frontier_chart(report: Report) -> str:
+def frontier_chart(report: EvaluationReport) -> str:
     """Plot the scores of the best subsets and of the cascades against their device time."""
     whole = report["ensemble"]
 
@@ -332,7 +340,7 @@ def _calibration_chart(bins: Sequence[Sequence[float]]) -> str:
     return chart("Accuracy by confidence", draw, (400, 300)) + caption
 
 
-def _disagreement_matrix(report: Report) -> str:
+def _disagreement_matrix(report: EvaluationReport) -> str:
     """Render pairwise disagreement as a table, darker for higher values."""
     names, found = [member["name"] for member in report["members"]], report["disagreement"]
     measure = found.get("measure", "agreement")

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from io import BytesIO
 from pathlib import Path
-from typing import Any
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.vision.image_files import open_image
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.readers.formats import import_pillow
+from ensemblectl.evaluate.report import EvaluationReport, WorstFile
 
 _THUMBNAIL_SIZE = (192, 192)
 _JPEG_QUALITY = 80
 
 
-def name_worst_files(report: dict[str, Any], files: ImageFolder | None) -> None:
+def name_worst_files(report: EvaluationReport, files: ImageFolder | None) -> None:
     """Replace the runtime's `worstRows` by `worstFiles`, if the rows are files.
 
     The numbers of the rows would mislead, because they do not count the rows without a label.
@@ -27,13 +26,14 @@ def name_worst_files(report: dict[str, Any], files: ImageFolder | None) -> None:
     names = files.names
     entries = []
     for worst in worst_rows:
-        entry = {"file": names[worst["row"]], **worst}
-        del entry["row"]
-        entries.append(entry)
+        file = names[worst["row"]]
+        entries.append(
+            WorstFile(file=file, label=worst["label"], prediction=worst["prediction"], metrics=worst["metrics"])
+        )
     report["worstFiles"] = entries
 
 
-def make_thumbnails(report: Mapping[str, Any], files: ImageFolder | None) -> dict[str, bytes]:
+def make_thumbnails(report: EvaluationReport, files: ImageFolder | None) -> dict[str, bytes]:
     """Return a small JPEG of each of the report's worst files that is a photo, by file name."""
     if files is None:
         return {}

@@ -90,8 +90,10 @@ class ForkServer:
         atexit._clear()  # the host's libraries still need what these functions would delete
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for inherited in (self._control, self._wakeups, self._wakeup_writer, *self._channels.values()):
+        for inherited in (self._control, self._wakeups, self._wakeup_writer):
             inherited.close()
+        for channel in self._channels.values():
+            channel.close()
         for number, stream in enumerate(streams):
             os.dup2(stream, number)
             os.close(stream)

@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
@@ -24,6 +23,7 @@ from ensemble_operator.planner.variants.partitioning import find_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point
 from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress
 from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.commands.table import PARTITION, PROFILE
 from ensemble_runtime.config import DeviceKind
@@ -37,7 +37,7 @@ from ensemblectl.messages import note, note_if_no_tty, progress
 _Group = Sequence[ProfileRequest]
 
 
-def _parse_profile(want: ProfileRequest, record: dict[str, Any]) -> Profile:
+def _parse_profile(want: ProfileRequest, record: MemberRecord) -> Profile:
     labels = record.get("architecture"), record.get("engine")
     return Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
 
@@ -193,7 +193,7 @@ class Profiler:
             if "seconds" in record:
                 yield _parse_profile(want, record)
 
-    def _run_profiling(self, group: _Group, *, quick: bool) -> Iterator[dict[str, Any]]:
+    def _run_profiling(self, group: _Group, *, quick: bool) -> Iterator[MemberRecord | ProfilingProgress]:
         """Yield the runtime's records for requests that differ only in their member."""
         want = group[0]
         spec, member = self.spec, self._find_member(want)

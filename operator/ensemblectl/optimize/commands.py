@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from ensemble_runtime.commands.base import CACHE, Command, Report
+from ensemble_runtime.commands.base import CACHE, Command
 from ensemble_runtime.config import TensorSpec
+from ensemblectl.optimize.report import OptimizationReport
 from ensemblectl.tuning.commands import RecallRequest, SearchScope
+from ensemblectl.tuning.report import NoReport, TrialProgress
 
 
 class OptimizationRequest(RecallRequest):
@@ -20,12 +22,12 @@ class OptimizationRequest(RecallRequest):
     scope: SearchScope | None = Field(None, description="Without it, only precisions change, and FP32 keeps a cascade.")
 
 
-OPTIMIZE = Command(
+OPTIMIZE: Command[OptimizationRequest, OptimizationReport | NoReport | TrialProgress] = Command(
     "optimize",
     "find the cheapest configuration",
     "ensemblectl.optimize.optimizer:optimize",
     OptimizationRequest,
-    Report,
+    OptimizationReport | NoReport | TrialProgress,
     (CACHE,),
     forks=True,
     emits=True,

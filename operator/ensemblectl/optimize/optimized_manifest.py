@@ -12,11 +12,10 @@ from ensemble_runtime.config import Cascade, Member
 from ensemblectl.manifest_editor import remove_cascade, remove_member, set_cascade, set_precisions
 from ensemblectl.manifest_file import edit_manifest, read_manifest
 from ensemblectl.messages import format_names, note
+from ensemblectl.optimize.report import OptimizationReport
 
-Report = Mapping[str, Any]
 
-
-def write_optimization(file: Path, report: Report, members: Sequence[Member]) -> None:
+def write_optimization(file: Path, report: OptimizationReport, members: Sequence[Member]) -> None:
     """Write the precisions, the remaining members and the cascade in one edit.
 
     Args:
@@ -60,7 +59,7 @@ def _has_settings(precisions: Mapping[str, object], cascade: Cascade | None, spe
     return has_precisions and _dump(spec.combination.cascade) == _dump(cascade)
 
 
-def _list_changed_members(report: Report, members: Sequence[Member]) -> list[Member]:
+def _list_changed_members(report: OptimizationReport, members: Sequence[Member]) -> list[Member]:
     chosen = {x["name"]: (x["precision"], x["calibration"]) for x in report["members"] if x["variant"] is not None}
     changed = []
     for member in members:
@@ -70,7 +69,7 @@ def _list_changed_members(report: Report, members: Sequence[Member]) -> list[Mem
     return changed
 
 
-def _choose_cascade(report: Report, old: Cascade | None, *, drops_members: bool) -> Cascade | None:
+def _choose_cascade(report: OptimizationReport, old: Cascade | None, *, drops_members: bool) -> Cascade | None:
     if "cascade" not in report.get("searched", ()):
         return old
     if "cascade" in report:

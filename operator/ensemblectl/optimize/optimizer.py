@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -18,11 +17,21 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.metrics import Array
 from ensemblectl.optimize.commands import OptimizationRequest
+from ensemblectl.optimize.report import (
+    CandidateReport,
+    Cost,
+    MemberReport,
+    OptimizationReport,
+    SearchTerms,
+    VariantReport,
+    Verdict,
+)
 from ensemblectl.tuning.commands import SearchScope
 from ensemblectl.tuning.configurations import Configuration, Option, Simulator
 from ensemblectl.tuning.held_out_test import PASSED, HeldOutTest, Labels, Outcome, choose_step, judge_steps
 from ensemblectl.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.tuning.precision import count_test_rows_needed, order_choices, split_rows
+from ensemblectl.tuning.report import NoReport
 from ensemblectl.tuning.variants import Variant, VariantRunner, measure_own_error
 
 _TEST_SECONDS = 240
@@ -30,7 +39,9 @@ _TEST_SECONDS = 240
 _TIE_BREAK = 1e-4
 
 
-def optimize(request: OptimizationRequest, cache: Path, emit: Callable[[object], None]) -> dict[str, Any]:
+def optimize(
+    request: OptimizationRequest, cache: Path, emit: Callable[[object], None]
+) -> OptimizationReport | NoReport:
     """Return the report with the chosen configuration; `emit` receives progress records.
 
     Raises:
@@ -76,7 +87,7 @@ class _Optimization:
         names = [spec.name for spec in self._config.outputs]
         np.save(self._request.folder / "preview.npy", expected[names.index(self._request.labelled.name)])
 
-    def search_precisions(self) -> dict[str, Any]:
+    def search_precisions(self) -> OptimizationReport:
         self._try_precisions()
         expected, loads = self._combine_references(self._rows["search"])
         options = []
@@ -86,7 +97,7 @@ class _Optimization:
         self._limit_test_rows(steps, min_multiple=2)
         return self._report(steps, self._test(steps, measures_all=False))
 
-    def search_jointly(self, scope: SearchScope) -> dict[str, Any]:
+    def search_jointly(self, scope: SearchScope) -> OptimizationReport:
         # 1. Measure the variants that the members may have.
         if scope.precisions:
             self._try_precisions()
@@ -163,7 +174,7 @@ class _Optimization:
         limit = self._request.max_rows or max(affordable, min_multiple * needed)
         self._rows["test"] = self._rows["test"][: limit if steps else 0]
 
-    def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[dict[str, Any]]:
+    def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[Verdict]:
         """Test the steps in order, until the test ends. With `measures_all`, the others are measured too."""
         if not steps:
             return []
@@ -182,12 +193,12 @@ class _Optimization:
             return self._test_step(test, steps[index], f"testing candidate {index + 1} of {len(steps)}")
 
         verdicts = judge_steps(map(measure_step, range(len(steps))), self._request.agreement)
-        results = []
+        results: list[Verdict] = []
         for index in range(len(steps)):
             is_tested = index < len(verdicts)
-            result = {"verdict": verdicts[index] if is_tested else "untested"}
+            result = Verdict(verdict=verdicts[index] if is_tested else "untested")
             outcome = measure_step(index) if is_tested or measures_all else None
-            results.append(result if outcome is None else result | outcome.describe())
+            results.append(result if outcome is None else {**result, **outcome.describe()})
         return results
 
     def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> Outcome | None:
@@ -208,33 +219,32 @@ class _Optimization:
     def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
         return self._reference_simulator.combine(self._unchanged, [x.get_outputs(rows) for x in self._references])
 
-    def _report(self, steps: Sequence[Configuration], tests: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    def _report(self, steps: Sequence[Configuration], tests: Sequence[Verdict]) -> OptimizationReport:
         _, loads = self._combine_references(self._rows["test" if steps else "search"])
         full = _describe_cost(self._references, loads)
-        candidates = []
-        for step, test in zip(steps, tests, strict=True):
-            candidate = self._describe_step(step, "test" if "agreement" in test else "search")
-            candidates.append(candidate | {"speedup": full["secondsPerRow"] / candidate["secondsPerRow"]} | test)
+        candidates = [self._describe_step(step, test, full) for step, test in zip(steps, tests, strict=True)]
 
         best = choose_step([test["verdict"] for test in tests])
-        chosen = self._references
-        result = full | {"speedup": 1.0, "agreement": 1.0, "agreementLowerBound": 1.0}
-        if best is not None:
-            chosen = self._list_variants(steps[best])
-            result = {k: v for k, v in candidates[best].items() if k not in ("precisions", "verdict", "rows")}
-        elif tests and "metric" in tests[0]:
-            result["metric"] = tests[0]["metric"] | {"optimized": tests[0]["metric"]["fp32"]}
-        return {
+        chosen = self._references if best is None else self._list_variants(steps[best])
+        report: OptimizationReport = {
             **self._describe_terms(),
-            **result,
+            **full,
+            "speedup": 1.0,
+            "agreement": 1.0,
+            "agreementLowerBound": 1.0,
             "fp32SecondsPerRow": full["secondsPerRow"],
             "fp32MemoryBytes": full["memoryBytes"],
             "members": [_describe_member(own, chosen) for own in self._variants],
             "candidates": candidates,
             "chosen": best,
         }
+        if best is not None:
+            _adopt_candidate(report, candidates[best])
+        elif tests and "metric" in tests[0]:
+            report["metric"] = tests[0]["metric"] | {"optimized": tests[0]["metric"]["fp32"]}
+        return report
 
-    def _describe_terms(self) -> dict[str, Any]:
+    def _describe_terms(self) -> SearchTerms:
         measures = {spec.name: select_measure(self._config, spec) for spec in self._config.outputs}
         unknown = {x.member.name: x.results.unknown_categories for x in self._references if x.results is not None}
         return {
@@ -246,28 +256,45 @@ class _Optimization:
             "unknownCategories": {name: counts for name, counts in unknown.items() if counts},
         }
 
-    def _describe_step(self, step: Configuration, rows: str) -> dict[str, Any]:
+    def _describe_step(self, step: Configuration, test: Verdict, full: Cost) -> CandidateReport:
         variants = self._list_variants(step)
-        _, loads = self._combine(step, self._rows[rows])
-        description = {"precisions": {x.member.name: x.name for x in variants}} | _describe_cost(variants, loads)
+        _, loads = self._combine(step, self._rows["test" if "agreement" in test else "search"])
+        cost = _describe_cost(variants, loads)
+        description: CandidateReport = {
+            "precisions": {x.member.name: x.name for x in variants},
+            **cost,
+            "speedup": full["secondsPerRow"] / cost["secondsPerRow"],
+            **test,
+        }
         if step.stages:
             load_of = dict(zip(step.kept, loads.tolist(), strict=True))
             description["cascade"] = {
-                "stages": self._simulator.name_stages(step),
-                "thresholds": step.thresholds,
+                "stages": list(map(list, self._simulator.name_stages(step))),
+                "thresholds": list(step.thresholds),
                 "thresholdsOf": step.certainty.value,
                 "reached": [round(load_of[stage[0]], 4) for stage in step.stages],
             }
         return description
 
 
-def _describe_cost(variants: Sequence[Variant], loads: Array) -> dict[str, Any]:
+def _adopt_candidate(report: OptimizationReport, candidate: CandidateReport) -> None:
+    """Replace the figures of FP32 with those of the chosen candidate."""
+    for key in ("secondsPerRow", "speedup", "agreement", "agreementLowerBound"):
+        report[key] = candidate[key]
+    report["memoryBytes"] = candidate["memoryBytes"]
+    if "cascade" in candidate:
+        report["cascade"] = candidate["cascade"]
+    if "metric" in candidate:
+        report["metric"] = candidate["metric"]
+
+
+def _describe_cost(variants: Sequence[Variant], loads: Array) -> Cost:
     """Return the device time per row, in a cascade for the rows that reach each member, and the memory."""
     seconds = float(loads @ [variant.seconds for variant in variants])
     return {"secondsPerRow": seconds, "memoryBytes": sum(variant.memory_bytes for variant in variants)}
 
 
-def _describe_member(variants: Sequence[Variant], chosen: Sequence[Variant]) -> dict[str, Any]:
+def _describe_member(variants: Sequence[Variant], chosen: Sequence[Variant]) -> MemberReport:
     """Describe a member's variants, and the chosen one. Its `variant` is None if it is dropped."""
     own = next((variant for variant in variants if variant in chosen), None)
     member = (own or variants[0]).member
@@ -280,8 +307,8 @@ def _describe_member(variants: Sequence[Variant], chosen: Sequence[Variant]) -> 
     }
 
 
-def _describe_variant(variant: Variant) -> dict[str, Any]:
-    description: dict[str, Any] = {"name": variant.name}
+def _describe_variant(variant: Variant) -> VariantReport:
+    description: VariantReport = {"name": variant.name}
     if variant.results is not None:
         description |= {"secondsPerRow": variant.seconds, "memoryBytes": variant.memory_bytes}
     if variant.skipped:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rich.console import Group, RenderableType
 
@@ -14,13 +14,13 @@ from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 from ensemblectl.evaluate.rendering import format_score, get_metric_title
 from ensemblectl.messages import format_duration, format_names
+from ensemblectl.optimize.report import CandidateReport, MemberReport, OptimizationReport, VariantReport
 from ensemblectl.reports.html import ACCENT, MUTED, PRIMARY, chart, html_page, table
 from ensemblectl.reports.terminal import titled_table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-Report = Mapping[str, Any]
 
 _VERDICTS = {
     "passed": "passed",
@@ -45,7 +45,7 @@ _MAX_HINT_RATE = 2000
 """An ensemble that serves more rows per second on each device is mostly call overhead, and would gain little."""
 
 
-def render_optimization(report: Report) -> RenderableType:
+def render_optimization(report: OptimizationReport) -> RenderableType:
     """Render the result, the candidates with a bar for their cost, the members' variants, and the details."""
     parts: list[RenderableType] = [describe_result(report), ""]
     if report["candidates"]:
@@ -55,7 +55,7 @@ def render_optimization(report: Report) -> RenderableType:
     return Group(*parts, *_list_details(report))
 
 
-def render_optimization_html(name: str, report: Report) -> str:
+def render_optimization_html(name: str, report: OptimizationReport) -> str:
     """Render the report as one page, with a chart of cost against agreement."""
     sections = []
     if report["candidates"]:
@@ -64,7 +64,7 @@ def render_optimization_html(name: str, report: Report) -> str:
     return html_page(f"Optimization of {name}", describe_result(report), sections, _list_details(report))
 
 
-def describe_result(report: Report) -> str:
+def describe_result(report: OptimizationReport) -> str:
     """Return one sentence with the speed-up, the agreement and its bound, and the score on the labels."""
     if not report["candidates"]:
         return "Nothing that was searched makes this ensemble clearly faster on this machine."
@@ -88,7 +88,7 @@ def _to_html(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return table(columns, [list(map(escape, row)) for row in rows])
 
 
-def _draw_candidates(report: Report) -> str:
+def _draw_candidates(report: OptimizationReport) -> str:
     measured = [candidate for candidate in report["candidates"] if "agreement" in candidate]
     chosen = [] if report["chosen"] is None else [report["candidates"][report["chosen"]]]
 
@@ -106,11 +106,11 @@ def _draw_candidates(report: Report) -> str:
     return chart("Agreement by device time", draw, (400, 320))
 
 
-def _tabulate_members(report: Report) -> list[list[str]]:
+def _tabulate_members(report: OptimizationReport) -> list[list[str]]:
     return [_variant_row(member, variant) for member in report["members"] for variant in member["variants"]]
 
 
-def _tabulate_candidates(report: Report) -> tuple[list[str], list[list[str]]]:
+def _tabulate_candidates(report: OptimizationReport) -> tuple[list[str], list[list[str]]]:
     """Return a table of evenly spaced candidates, with the chosen one and the one that ended the test."""
     candidates = report["candidates"]
     chosen = -1 if report["chosen"] is None else report["chosen"]
@@ -125,7 +125,7 @@ def _tabulate_candidates(report: Report) -> tuple[list[str], list[list[str]]]:
     return columns, rows
 
 
-def _variant_row(member: Report, variant: Report) -> list[str]:
+def _variant_row(member: MemberReport, variant: VariantReport) -> list[str]:
     figures = ["", ""]
     if "secondsPerRow" in variant:
         figures = [format_duration(variant["secondsPerRow"]), f"{variant['memoryBytes'] >> 20:,}"]
@@ -135,7 +135,7 @@ def _variant_row(member: Report, variant: Report) -> list[str]:
     return [member["name"] if variant is member["variants"][0] else "", variant["name"], remark, *figures]
 
 
-def _candidate_row(candidate: Report, *, is_chosen: bool) -> list[str]:
+def _candidate_row(candidate: CandidateReport, *, is_chosen: bool) -> list[str]:
     metric = candidate.get("metric")
     return [
         _describe_members(candidate),
@@ -147,12 +147,13 @@ def _candidate_row(candidate: Report, *, is_chosen: bool) -> list[str]:
     ]
 
 
-def _describe_members(candidate: Report) -> str:
+def _describe_members(candidate: CandidateReport) -> str:
     """Return the members with their precisions, and for later stages the share of the rows that reach them."""
     precisions = candidate["precisions"]
-    cascade = candidate.get("cascade", {"stages": [list(precisions)], "reached": [1]})
+    cascade = candidate.get("cascade")
+    shares = zip(cascade["stages"], cascade["reached"], strict=True) if cascade else [(list(precisions), 1.0)]
     stages: list[str] = []
-    for stage, reached in zip(cascade["stages"], cascade["reached"], strict=True):
+    for stage, reached in shares:
         names = [f"{name} {precisions[name]}" for name in stage]
         if len(precisions) > _MAX_LISTED_MEMBERS:
             names = [f"{count} x {name}" for name, count in Counter(precisions[name] for name in stage).items()]
@@ -164,7 +165,7 @@ def _format_share(share: float) -> str:
     return f"{math.floor(share * 1e4 + 1e-6) / 1e4:.2%}"
 
 
-def _list_details(report: Report) -> Iterator[str]:
+def _list_details(report: OptimizationReport) -> Iterator[str]:
     for part, reason in report.get("notSearched", {}).items():
         yield f"Not searched ({part}): {reason}."
     rows = report["rows"]

@@ -24,6 +24,7 @@ from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note
 from ensemblectl.optimize.commands import OPTIMIZE, OptimizationRequest
 from ensemblectl.optimize.optimized_manifest import write_optimization
+from ensemblectl.optimize.report import OptimizationReport
 from ensemblectl.tuning.client import MAX_ROW_BYTES, build_config, drop_cascade, prepare_request, run_command
 from ensemblectl.tuning.search_scope import Scope, find_scope
 from ensemblectl.tuning.stored_outputs import mark_optimized
@@ -48,7 +49,7 @@ class OptimizeOptions:
 class Optimization:
     """The report on the chosen configuration, and the ensemble that it was chosen for."""
 
-    report: dict[str, Any]
+    report: OptimizationReport
     ensemble: InferenceEnsemble
     members: Sequence[Member]
     """The members with their digests."""
@@ -86,9 +87,10 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
             request = request.model_copy(update={"labelled": held_out.output})
             np.save(Path(name) / "truth.npy", _read_targets(ensemble.spec, held_out, request), allow_pickle=False)
         report = run_command(OPTIMIZE, request)
+    assert report is not None
     mark_optimized(ensemble.metadata.name, options.data)
     if scope is not None:
-        report |= {"searched": [part.value for part in scope.searched], "notSearched": scope.skipped}
+        report |= {"searched": [part.value for part in scope.searched], "notSearched": dict(scope.skipped)}
     return Optimization(report, ensemble, config.members)
 
 

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from html import escape
 from itertools import cycle
 from string import ascii_uppercase
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.text import Text
 
 from ensemble_operator.profiles.table import MIB
+from ensemble_runtime.commands.partition_records import Interval, OptimalityGap, PartitionReport, ScheduleRecord
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.reports.html import ACCENT, MUTED, PRIMARY, chart, html_page, round_figure, table
 from ensemblectl.reports.terminal import titled_table
@@ -22,8 +23,6 @@ from ensemblectl.reports.terminal import titled_table
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-
-Report = Mapping[str, Any]
 
 _MIN_COLUMNS, _MAX_COLUMNS = 20, 100
 """Bounds on the width of the time axis, in terminal columns."""
@@ -43,17 +42,17 @@ def _operator_name(name: str) -> str:
     return name.split("/")[0]
 
 
-def _list_devices(report: Report) -> list[str]:
+def _list_devices(report: PartitionReport) -> list[str]:
     return [f"{device['name']} ({device['type']})" for device in report["devices"]]
 
 
-def _list_schedules(report: Report) -> list[tuple[str, Report]]:
+def _list_schedules(report: PartitionReport) -> list[tuple[str, ScheduleRecord]]:
     """Return the title and the figures of each feasible single-device baseline, and of the chosen schedule."""
     baselines = zip(_list_devices(report), report["baselines"], strict=True)
     return [*((f"all on {name}", base) for name, base in baselines if base is not None), ("chosen", report["choice"])]
 
 
-def render_partition(name: str, report: Report) -> RenderableType:
+def render_partition(name: str, report: PartitionReport) -> RenderableType:
     """Render the schedule, its baselines, and the trade-off between memory and latency."""
     first, second = _list_devices(report)
     columns = ["schedule", "time steps per chunk", "ms", f"MiB on {first}", f"MiB on {second}"]
@@ -72,7 +71,7 @@ def render_partition(name: str, report: Report) -> RenderableType:
     return Group(*parts)
 
 
-def _describe_speedups(report: Report) -> list[str]:
+def _describe_speedups(report: PartitionReport) -> list[str]:
     """Compare the schedule with the faster single device, if either can run the whole model."""
     best = min((base["makespanMs"] for base in report["baselines"] if base is not None), default=None)
     first, second = (device["type"] for device in report["devices"])
@@ -85,14 +84,18 @@ def _describe_speedups(report: Report) -> list[str]:
     remarks = ["the model fits on neither device alone"]
     if best is not None:
         remarks = [f"{speedup(report['choice']['makespanMs'])} of the faster device alone"]
-    for key, title in (("measuredMs", "measured with this schedule"), ("threadsMs", "unpartitioned, on both")):
-        if key in report:
-            suffix = "" if best is None else f", {speedup(report[key])}"
-            remarks.append(f"{title}: {format_number(report[key])} ms{suffix}")
+    measured = {
+        "measured with this schedule": report.get("measuredMs"),
+        "unpartitioned, on both": report.get("threadsMs"),
+    }
+    for title, milliseconds in measured.items():
+        if milliseconds is not None:
+            suffix = "" if best is None else f", {speedup(milliseconds)}"
+            remarks.append(f"{title}: {format_number(milliseconds)} ms{suffix}")
     return remarks
 
 
-def _schedule_row(title: str, point: Report) -> list[str]:
+def _schedule_row(title: str, point: ScheduleRecord) -> list[str]:
     steps = {None: "not split", 0: "split by direction"}.get(point["timeSteps"], str(point["timeSteps"]))
     sizes = (point["makespanMs"], point["scarceBytes"] / MIB, point["otherBytes"] / MIB)
     return [title, steps, *map(format_number, sizes)]
@@ -102,7 +105,7 @@ def _schedule_row(title: str, point: Report) -> list[str]:
 class GanttChart:
     """A chart with one line per device and one for transfers. Without colours, letters identify the operators."""
 
-    report: Report
+    report: PartitionReport
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         report = self.report
@@ -120,7 +123,7 @@ class GanttChart:
             bars = [bar for bar in report["bars"] if bar["device"] == device]
             busy = report["choice"]["busyMs"][device] / end
             yield _gantt_line(f"{name:>{left}} ", bars, end, width, marks).append(f" {busy:4.0%}")
-        transfers = [{"name": "", **transfer} for transfer in report["transfers"]]
+        transfers = report["transfers"]
         yield _gantt_line(f"{'crossing':>{left}} ", transfers, end, width, {}).append(f" {len(transfers)}")
         yield Text(f"{'':>{left}} {'0':<{width // 2}}{f'{format_number(end)} ms':>{width - width // 2}}", style="dim")
         legend = Text(f"{'':>{left}} ")
@@ -129,7 +132,7 @@ class GanttChart:
         yield legend
 
 
-def _gantt_line(label: str, bars: Sequence[Report], end: float, width: int, marks: Mapping[str, str]) -> Text:
+def _gantt_line(label: str, bars: Sequence[Interval], end: float, width: int, marks: Mapping[str, str]) -> Text:
     """Render one line. Each character shows its dominant operator; a half block marks the start of a bar."""
     cells: list[tuple[float, str, bool]] = [(0.0, "", False)] * width
     for bar in bars:
@@ -145,15 +148,18 @@ def _gantt_line(label: str, bars: Sequence[Report], end: float, width: int, mark
     return line
 
 
-def render_partition_html(name: str, report: Report) -> str:
+def render_partition_html(name: str, report: PartitionReport) -> str:
     """Render a schedule as HTML."""
     devices = _list_devices(report)
     lines = [
         (escape(title), round_figure(point["makespanMs"]), *_format_memory(point))
         for title, point in _list_schedules(report)
     ]
-    measured = {"measuredMs": "chosen (measured)", "threadsMs": "unpartitioned, threads on both (measured)"}
-    lines += [(title, round_figure(report[key]), "", "") for key, title in measured.items() if key in report]
+    measured = {
+        "chosen (measured)": report.get("measuredMs"),
+        "unpartitioned, threads on both (measured)": report.get("threadsMs"),
+    }
+    lines += [(title, round_figure(time), "", "") for title, time in measured.items() if time is not None]
     remarks = [f"The schedule is {_format_gap(report['gap'])}."] if "gap" in report else []
     if report["simulated"]:
         remarks.append(f"{devices[0]} is simulated: its costs are declared, not measured.")
@@ -171,11 +177,11 @@ def render_partition_html(name: str, report: Report) -> str:
     return html_page(f"Partition of {name}", intro, sections, remarks, _STYLE)
 
 
-def _format_memory(point: Report) -> tuple[str, str]:
+def _format_memory(point: ScheduleRecord) -> tuple[str, str]:
     return round_figure(point["scarceBytes"] / MIB), round_figure(point["otherBytes"] / MIB)
 
 
-def _legend(devices: Sequence[str], report: Report) -> str:
+def _legend(devices: Sequence[str], report: PartitionReport) -> str:
     """Render a table of the most expensive operators with their colours."""
     times: dict[str, list[float]] = {}
     for one in report["bars"]:
@@ -189,12 +195,12 @@ def _legend(devices: Sequence[str], report: Report) -> str:
     return table(["operator", *(f"ms on {device}" for device in devices)], lines) + rest
 
 
-def _format_gap(gap: Report) -> str:
+def _format_gap(gap: OptimalityGap) -> str:
     """Format a schedule's optimality gap."""
     return f"{gap['fraction']:.2%} above the {'proven best' if gap['proven'] else 'best that was found'}"
 
 
-def _schedule_chart(devices: Sequence[str], report: Report) -> str:
+def _schedule_chart(devices: Sequence[str], report: PartitionReport) -> str:
     bars, transfers = report["bars"], report["transfers"]
 
     def draw(axes: Axes) -> None:
@@ -216,7 +222,7 @@ def _schedule_chart(devices: Sequence[str], report: Report) -> str:
     return chart("Operators on each device over time", draw, (700, 200), tooltips)
 
 
-def _memory_chart(device: str, report: Report) -> str:
+def _memory_chart(device: str, report: PartitionReport) -> str:
     """Plot the memory on the first device against the makespan."""
 
     def draw(axes: Axes) -> None:

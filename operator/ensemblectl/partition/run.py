@@ -10,6 +10,7 @@ from typing import Any
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.partition_records import PartitionReport
 from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.commands.table import PARTITION
 from ensemble_runtime.config import DeviceKind, Member, ModelFormat, ModelSource, Partition
@@ -29,7 +30,7 @@ def partition_model(
     simulated: str | None,
     rows: int,
     shapes: Mapping[str, tuple[int, ...]],
-) -> dict[str, Any]:
+) -> PartitionReport:
     """Profile a model on two devices, assign its operators to them, and return a report on the schedule.
 
     Args:
@@ -53,17 +54,17 @@ def partition_model(
         "simulated": None if simulated is None else _parse_simulated_costs(simulated),
     }
     note_if_no_tty("measuring operators, then searching for a schedule")
-    report: dict[str, Any] = {}
+    reports = []
     with progress() as bar:
         task = bar.add_task("partitioning", total=None, detail="measuring operators")
         for record in run_runtime_command(PARTITION, parse_request(PartitionRequest, request)):
             if "measured" not in record:
-                report = record
+                reports.append(record)
                 continue
             is_done = record["measured"] == record["of"]
             bar.update(task, completed=record["measured"], total=record["of"] + 1)
             bar.update(task, detail="searching for a schedule and timing it" if is_done else "measuring operators")
-    return report
+    return reports[-1]
 
 
 def _find_device(devices: Sequence[Device], name: str, taken: str | None = None) -> Device:

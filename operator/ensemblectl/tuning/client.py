@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard, TypeVar, cast
 
 import numpy as np
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
-from ensemble_runtime.commands.base import Command, Report, Request
+from ensemble_runtime.commands.base import Command, Request
 from ensemble_runtime.config import Cell, DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DataError, DeviceUnavailableError
 from ensemblectl.client.inference import is_ragged
@@ -22,6 +22,9 @@ from ensemblectl.local.models import fetch_missing, restrict_to_working_gpus
 from ensemblectl.local.planning import resolve_digests
 from ensemblectl.messages import note_if_no_tty, progress, warn
 from ensemblectl.tuning.commands import RecallRequest
+from ensemblectl.tuning.report import NoReport, TrialProgress, TrialReport
+
+_Report = TypeVar("_Report", bound=TrialReport)
 
 MAX_ROW_BYTES = 2**30
 """The limit on the rows that are made of items."""
@@ -97,15 +100,15 @@ def _save_input(folder: Path, index: int, spec: TensorSpec, array: Any) -> None:
         raise DataError(f"cannot write the rows to {folder}: {error}; set TMPDIR to a larger disk") from error
 
 
-def run_command(command: Command[Request, Report], request: Request) -> Report:
-    """Run a command of the runtime with a progress bar, and return its report."""
-    report: dict[str, Any] = {}
+def run_command(command: Command[Request, _Report | NoReport | TrialProgress], request: Request) -> _Report | None:
+    """Run a command of the runtime with a progress bar, and return its report if it has one."""
+    report: _Report | None = None
     started = time.monotonic()
     with progress() as bar:
         task = bar.add_task("starting", total=1, detail="")
         for record in run_runtime_command(command, request):
-            if "activity" not in record:
-                report = record
+            if not _is_progress(record):
+                report = cast("_Report", record) if record else None
             elif not record["done"]:
                 started = time.monotonic()
                 bar.update(task, description=record["activity"], completed=0, detail="")
@@ -113,7 +116,11 @@ def run_command(command: Command[Request, Report], request: Request) -> Report:
             else:
                 left = (time.monotonic() - started) * (1 / record["done"] - 1)
                 bar.update(task, completed=record["done"], detail=f"about {max(left, 0):.0f} s left")
-    warning = describe_unknown_categories(flatten_counts(report.get("unknownCategories", {})))
+    warning = describe_unknown_categories(flatten_counts(report["unknownCategories"] if report else {}))
     if warning:
         warn(f"among the rows that were run, there are {warning}")
     return report
+
+
+def _is_progress(record: Mapping[str, object]) -> TypeGuard[TrialProgress]:
+    return "activity" in record

@@ -6,8 +6,9 @@ from pathlib import Path
 
 from pydantic import Field
 
-from ensemble_runtime.commands.base import CACHE, Command, Report
+from ensemble_runtime.commands.base import CACHE, Command
 from ensemble_runtime.config import RuntimeConfig, Schema
+from ensemblectl.tuning.report import NoReport, RecalledOutputs, TrialProgress
 
 
 class RecallRequest(Schema):
@@ -26,12 +27,12 @@ class SearchScope(Schema):
     cascade: bool = Field(description="If true, the ensemble must support a cascade, and have none.")
 
 
-RECALL = Command(
+RECALL: Command[RecallRequest, RecalledOutputs | NoReport | TrialProgress] = Command(
     "recall",
     "write the outputs that `optimize` has stored",
     "ensemblectl.tuning.recall:recall_outputs",
     RecallRequest,
-    Report,
+    RecalledOutputs | NoReport | TrialProgress,
     (CACHE,),
     forks=True,
     emits=True,

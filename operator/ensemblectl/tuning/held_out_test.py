@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DataError
@@ -24,6 +23,7 @@ from ensemble_runtime.evaluation.agreement import (
 from ensemble_runtime.evaluation.metrics import STANDARD_ERRORS, Array
 from ensemblectl.tuning.configurations import Configuration
 from ensemblectl.tuning.precision import count_test_rows_needed
+from ensemblectl.tuning.report import HeldOutResult, MetricScores
 
 PASSED = "passed"
 _CASCADE_STANDARD_ERRORS = 1.1
@@ -47,19 +47,21 @@ class Outcome:
 
     rows: int
     disagreeing: int
-    metric: dict[str, Any] | None = None
+    metric: MetricScores | None = None
     """The name of the labels' main metric, with both scores."""
     is_worse: bool = False
     is_cascade: bool = False
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> HeldOutResult:
         """Return the fields for a report."""
-        return {
+        result: HeldOutResult = {
             "rows": self.rows,
             "agreement": 1 - self.disagreeing / self.rows,
             "agreementLowerBound": find_lower_bound(self.disagreeing, self.rows),
-            **({"metric": self.metric} if self.metric else {}),
         }
+        if self.metric:
+            result["metric"] = self.metric
+        return result
 
 
 def judge_steps(outcomes: Iterable[Outcome | None], target: float, *, keeps_accuracy: bool = True) -> list[str]:
@@ -134,7 +136,7 @@ class HeldOutTest:
         truth = self._labels.truth[self._usable]
         metric, old = measure_labels(self._config, self._labels.output, truth, self._expected)
         _, new = measure_labels(self._config, self._labels.output, truth, actual)
-        scores = {"name": metric.name, "fp32": metric.reduce(old), "optimized": metric.reduce(new)}
+        scores: MetricScores = {"name": metric.name, "fp32": metric.reduce(old), "optimized": metric.reduce(new)}
         limit = _CASCADE_STANDARD_ERRORS if step.stages else STANDARD_ERRORS
         is_worse = metric.loss(new) > metric.loss(old) and not metric.is_within_chance(new, old, limit)
         return Outcome(self._rows, disagreeing, scores, is_worse, is_cascade=bool(step.stages))

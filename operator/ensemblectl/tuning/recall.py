@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.evaluation.agreement import OfflineCombiner
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.tuning.commands import RecallRequest
+from ensemblectl.tuning.report import NoReport, RecalledOutputs
 from ensemblectl.tuning.variants import VariantRunner
 
 _MAX_MISSING_SHARE = 0.5
 """If a member lacks more rows, a server with its larger batches is the faster way to run them."""
 
 
-def recall_outputs(request: RecallRequest, cache: Path, emit: Callable[[object], None]) -> dict[str, Any]:
+def recall_outputs(request: RecallRequest, cache: Path, emit: Callable[[object], None]) -> RecalledOutputs | NoReport:
     """Complete the stored outputs, and write them to `outputs.npz` in the folder, named as in `return_members`.
 
     Returns:

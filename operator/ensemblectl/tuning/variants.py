@@ -20,6 +20,7 @@ from ensemble_runtime.util.cpu_features import list_accelerated_precisions, sele
 from ensemble_runtime.util.installation import suggest_extras
 from ensemblectl.tuning.output_cache import OutputCache, Ranges, RowResults
 from ensemblectl.tuning.precision import MAX_TIME_RATIO
+from ensemblectl.tuning.report import TrialProgress
 from ensemblectl.tuning.trials import Trial, TrialResult, run_trials
 
 _MIN_SHARD_SECONDS = 15
@@ -248,7 +249,7 @@ class VariantRunner:
         def report(index: int, rows: int) -> None:
             nonlocal done
             done += costs[index] * rows
-            self._emit({"activity": activity, "done": done / total})
+            self._emit(TrialProgress(activity=activity, done=done / total))
 
         if trials:
             report(0, 0)

@@ -18,9 +18,6 @@ Request = TypeVar("Request", bound=Schema | None)
 Result = TypeVar("Result")
 Document = TypeVar("Document", bound=Schema)
 
-Report = dict[str, Any]
-"""A result whose keys depend on the request. The function that builds it describes them."""
-
 
 class Option:
     """A flag or a positional argument, with the parameters of `ArgumentParser.add_argument`."""

@@ -8,9 +8,11 @@ from types import NoneType
 from typing import Any
 
 from ensemble_runtime.commands import profiling
-from ensemble_runtime.commands.base import CACHE, Command, Option, Report
+from ensemble_runtime.commands.base import CACHE, Command, Option
 from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
 from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
+from ensemble_runtime.commands.partition_records import PartitionProgress, PartitionReport
+from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress, TransformRecord
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
@@ -67,13 +69,13 @@ UPLOAD = Command(
     "upload", "keep moving prediction logs to an object store", "ensemble_runtime.storage.upload:upload_until_stopped",
     NoneType, NoneType, (Option("spool", metavar="DIRECTORY", type=Path), Option("uri", metavar="URI")),
 )
-PROFILE = Command(
+PROFILE: Command[profiling.ProfileRequest, MemberRecord | ProfilingProgress] = Command(
     "profile", "profile members on devices", "ensemble_runtime.handlers:profile_members",
-    profiling.ProfileRequest, Report, _POD_OPTIONS, forks=True, preload=_PROFILER,
+    profiling.ProfileRequest, MemberRecord | ProfilingProgress, _POD_OPTIONS, forks=True, preload=_PROFILER,
 )
 PROFILE_TRANSFORMS = Command(
     "profile-transforms", "profile transforms", "ensemble_runtime.handlers:profile_chain",
-    TransformProfileRequest, Report, _POD_OPTIONS, forks=True,
+    TransformProfileRequest, TransformRecord, _POD_OPTIONS, forks=True,
 )
 CHECK = Command(
     "check", "validate members against a manifest", "ensemble_runtime.handlers:check_members",
@@ -87,9 +89,9 @@ INTERFERENCE = Command(
     "interference", "time pairs of members on a device", "ensemble_runtime.profiling.interference:measure_interference",
     profiling.PairsRequest, profiling.Interference, (CACHE,), forks=True,
 )
-PARTITION = Command(
+PARTITION: Command[profiling.PartitionRequest, PartitionReport | PartitionProgress] = Command(
     "partition", "partition a model over two devices", "ensemble_runtime.handlers:partition_member",
-    profiling.PartitionRequest, Report, _POD_OPTIONS, forks=True, emits=True,
+    profiling.PartitionRequest, PartitionReport | PartitionProgress, _POD_OPTIONS, forks=True, emits=True,
 )
 SPLIT = Command(
     "split", "write the rows that transforms make of items", "ensemble_runtime.transforms.sampling:write_rows",

@@ -47,39 +47,6 @@ class Breakdown:
     classes: Sequence[ClassResult] = ()
     worst_rows: Sequence[WorstRow] = ()
 
-    def to_document(self, names: Sequence[str]) -> dict[str, list[dict[str, object]]]:
-        """Return the report's entries. A class without a name is named by its index."""
-
-        def name_class(index: float) -> str:
-            return names[int(index)] if 0 <= index < len(names) else str(int(index))
-
-        def name_all(values: Sequence[float]) -> list[str] | list[float]:
-            is_regression = not self.classes
-            return list(values) if is_regression else [name_class(value) for value in values]
-
-        classes = []
-        for result in self.classes:
-            entry: dict[str, object] = {
-                "index": result.index,
-                "name": name_class(result.index),
-                "support": result.support,
-                "metrics": _keep_defined(result.scores),
-            }
-            if result.mistaken_for is not None:
-                other, count = result.mistaken_for
-                entry["mistakenFor"] = {"name": name_class(other), "count": count}
-            classes.append(entry)
-        rows: list[dict[str, object]] = [
-            {
-                "row": worst.row,
-                "label": name_all(worst.label),
-                "prediction": name_all(worst.prediction),
-                "metrics": _keep_defined(worst.scores),
-            }
-            for worst in self.worst_rows
-        ]
-        return {"classes": classes, "worstRows": rows}
-
 
 def break_down_scores(truth: Array, decide: Callable[[Array], Array], predictions: Array) -> Breakdown:
     """Break down a classifier. Its worst rows are those whose predicted class leads the true one by the most."""
@@ -236,7 +203,3 @@ def _measure_dice(counts: Array) -> Array:
     """Return each row's Dice, which is NaN if its label has only background."""
     dice, _ = metrics.overlap_scores(np.asarray)
     return dice.measure(counts)
-
-
-def _keep_defined(scores: Mapping[str, float]) -> dict[str, float]:
-    return {name: float(score) for name, score in scores.items() if math.isfinite(score)}

@@ -8,13 +8,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Final
 
 import numpy as np
 import onnx
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
+from ensemble_runtime.commands.partition_records import (
+    PartitionReport,
+    PlanRecord,
+    ScheduleRecord,
+    TaskRecord,
+    TransferRecord,
+)
 from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import (
     Datatype,
@@ -49,7 +56,7 @@ from ensemble_runtime.storage.cache import fetch
 
 logger = logging.getLogger(__name__)
 
-PROFILE_KEYS = ("digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes", "secondBytes")
+PROFILE_KEYS: Final = ("digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes", "secondBytes")
 """The keys of a record that are stored in a profile."""
 MAX_BARS = 2000
 """Maximum operators in a chart. The placement lists all of them."""
@@ -57,7 +64,7 @@ MAX_BARS = 2000
 
 def report_partitions(
     request: PartitionRequest, cache: Path, on_progress: Callable[[int, int], None] = lambda *_: None
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[PartitionReport]:
     """Measure and schedule a model at each batch size. See `planning.measure_variants` for `on_progress`.
 
     Yields:
@@ -99,16 +106,26 @@ def report_partitions(
             return
         # With all sessions closed, the memory still in use is the per-process CUDA context.
         fixed = max(0, before - read_free_bytes(gpu)) if gpu is not None else 0
-        record = plan_record(planned, wanted, request.devices, chart=request.chart)
+        seconds, schedule, uses_second_device = _predict_serving(planned, wanted, ran, threads)
+        record: PartitionReport = {
+            "digest": found.sha256,
+            "batchSize": rows,
+            "fixedBytes": fixed,
+            "deviceType": f"{request.devices[0].type}:{request.devices[1].type}",
+            "precision": request.member.precision.value,
+            "seconds": seconds,
+            "memoryBytes": schedule.scarce_bytes + fixed,
+            "secondBytes": schedule.other_bytes + PROCESS_BYTES * uses_second_device,
+            **plan_record(planned, wanted, request.devices, chart=request.chart),
+        }
         if ran is not None:
             record["measuredMs"] = 1000 * ran
         if threads is not None:
             record["threadsMs"] = 1000 * threads
-        profiled = _profile_fields(request, fixed, _predict_serving(planned, wanted, ran, threads))
         if not request.chart and request.simulated is None:
-            cell = _to_cell(request, found.path, graph, rows, profiled["memoryBytes"])
-            profiled |= _peak_memory_fields(profiled, measure_peak_memory(cell), gpu is not None)
-        yield {"digest": found.sha256, "batchSize": rows, "fixedBytes": fixed, **profiled, **record}
+            cell = _to_cell(request, found.path, graph, rows, record["memoryBytes"])
+            _cover_peak_memory(record, measure_peak_memory(cell), gpu is not None)
+        yield record
 
 
 def _to_cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, reserved_bytes: int) -> PartitionedCell:
@@ -124,11 +141,12 @@ def _to_spec(name: str, tensor: Tensor) -> TensorSpec:
     return TensorSpec(name=name, datatype=datatype, shape=tensor.shape[1:])
 
 
-def _peak_memory_fields(planned: Mapping[str, Any], found: PeakMemory, on_gpu: bool) -> dict[str, int]:
+def _cover_peak_memory(record: PartitionReport, found: PeakMemory, on_gpu: bool) -> None:
     """Raise a record's memory figures to the measured peak, charging load-time overhead to host memory."""
-    first = max(planned["memoryBytes"], found.gpu_bytes)
+    first = max(record["memoryBytes"], found.gpu_bytes)
     counted = first + GPU_CELL_BYTES if on_gpu else first
-    return {"memoryBytes": first, "secondBytes": max(planned["secondBytes"], found.main_bytes - counted)}
+    record["memoryBytes"] = first
+    record["secondBytes"] = max(record["secondBytes"], found.main_bytes - counted)
 
 
 def _plan_with_retries(
@@ -234,25 +252,13 @@ def _predict_serving(
     return min(found, key=lambda option: option[0])
 
 
-def _profile_fields(request: PartitionRequest, fixed: int, served: tuple[float, Schedule, bool]) -> dict[str, Any]:
-    """Return a cell's predicted cost on the device pair, including its second process."""
-    seconds, schedule, uses_second_device = served
-    return {
-        "deviceType": ":".join(device.type for device in request.devices),
-        "precision": request.member.precision.value,
-        "seconds": seconds,
-        "memoryBytes": schedule.scarce_bytes + fixed,
-        "secondBytes": schedule.other_bytes + PROCESS_BYTES * uses_second_device,
-    }
-
-
 def plan_record(
     planned: PartitionPlan, wanted: Partition, devices: tuple[Device, Device], *, chart: bool
-) -> dict[str, Any]:
+) -> PlanRecord:
     """Return a plan as plain data."""
     choice = planned.choice
     placement = choice.placement
-    found: dict[str, Any] = {
+    found: PlanRecord = {
         "objective": wanted.objective.value,
         "latencyMs": wanted.latency_ms,
         "devices": [{"name": device.name, "kind": device.kind.value, "type": device.type} for device in devices],
@@ -261,8 +267,8 @@ def plan_record(
             {"latencyUs": link.latency * 1e6, "secondsPerGib": link.seconds_per_byte * 2**30}
             for link in choice.schedule.instance.links
         ],
-        "choice": _candidate_record(choice)
-        | {
+        "choice": {
+            **_candidate_record(choice),
             "busyMs": [choice.schedule.busy(device) * 1000 for device in (0, 1)],
             "crossings": len(choice.schedule.transfers()),
             "operators": len(choice.variant.graph.operators),
@@ -283,7 +289,7 @@ def plan_record(
     return found
 
 
-def _candidate_record(choice: Candidate) -> dict[str, Any]:
+def _candidate_record(choice: Candidate) -> ScheduleRecord:
     schedule = choice.schedule
     tasks = schedule.instance.tasks
     held = {name for task in schedule.order(SCARCE) for name in tasks[task].weights}
@@ -297,7 +303,7 @@ def _candidate_record(choice: Candidate) -> dict[str, Any]:
     }
 
 
-def _task_records(choice: Candidate) -> list[dict[str, Any]]:
+def _task_records(choice: Candidate) -> list[TaskRecord]:
     schedule = choice.schedule
     names = [task.name for task in schedule.instance.tasks]
     return [
@@ -311,7 +317,7 @@ def _task_records(choice: Candidate) -> list[dict[str, Any]]:
     ]
 
 
-def _transfer_records(choice: Candidate) -> list[dict[str, Any]]:
+def _transfer_records(choice: Candidate) -> list[TransferRecord]:
     flows = choice.schedule.instance.flows
     return [
         {

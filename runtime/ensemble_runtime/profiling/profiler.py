@@ -23,9 +23,10 @@ import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, cast
 
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
+from ensemble_runtime.commands.profile_records import MemberCost, MemberRecord, ProfileIdentity, ProfilingProgress
 from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, ProfileRequest
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
@@ -52,12 +53,12 @@ _FURTHER_FOREST_SHARE = 0.25
 MAX_TURNS = 4
 _MAX_TURN_SECONDS, _MAX_TURN_BYTES = 0.02, 256 * 2**20
 """A slower or larger member evicts its own caches, so it needs no copies."""
-TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
+TIMING_KEYS: Final = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
 def measure_fusion_cost(
-    subject: ProfiledMember, device: Device, known: Mapping[int, dict[str, Any]], *, is_quick: bool = False
-) -> Iterator[dict[str, Any]]:
+    subject: ProfiledMember, device: Device, known: Mapping[int, MemberCost], *, is_quick: bool = False
+) -> Iterator[MemberCost]:
     """Yield the records that lack ``furtherSeconds``, adding the time per batch of each additional fused member.
 
     The cost is measured by fusing copies of the member. Large members are skipped, since they compute no faster fused.
@@ -97,9 +98,7 @@ def measure_fusion_cost(
         process.end()
 
 
-def estimate_summing_cost(
-    outputs: Sequence[TensorSpec], known: Mapping[int, dict[str, Any]]
-) -> Iterator[dict[str, Any]]:
+def estimate_summing_cost(outputs: Sequence[TensorSpec], known: Mapping[int, MemberCost]) -> Iterator[MemberCost]:
     """Yield the records that lack ``furtherSeconds``, if fusion pays off because only the members' sum is copied.
 
     The members are assumed to compute no faster than apart, so nothing is measured.
@@ -112,25 +111,15 @@ def estimate_summing_cost(
             yield record | {"furtherSeconds": record["seconds"]}
 
 
-def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
+def profile(request: ProfileRequest, cache: Path) -> Iterator[MemberRecord | ProfilingProgress]:
     """Profile the members of a request.
 
     Measurement stops at the largest useful batch size, and, with a warning, at the first that does not fit in memory.
 
     Yields:
-        Progress records, ``{"member", "deviceType", "batchSize", "done", "total"}``, where batchSize is the next size
-        to measure, or 0 when a member is complete.
-
-        Result records, ``{"digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes",
-        "baselineBytes", "engine"}``, where memoryBytes excludes the baseline. A size yields one after its first sample,
-        and a final one that replaces it, unless memory runs out. GPU records add ``"contextBytes"``, the part of
-        memoryBytes that the cells of a process share. If copies overlap other batches, they also add
-        ``"uploadSeconds"`` and ``"downloadSeconds"``, which seconds excludes. Quick records of trees add
-        ``"isForest"``.
-
-        If the request enables fusion, small members and those with large outputs yield their results again, including
-        the known sizes, with ``"architecture"`` and ``"furtherSeconds"``, the time per batch of each additional fused
-        member.
+        The progress and the results. A size yields a record after its first sample, and a final one unless memory runs
+        out. If the request enables fusion, small members and those with large outputs yield their results again,
+        including the known sizes, with `architecture` and `furtherSeconds`.
 
     Raises:
         EnsembleError: A model or a device is unusable, or the smallest batch does not fit in memory.
@@ -141,7 +130,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                 f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
             )
     _preload_boosters(request.members)
-    known = {point.batch_size: point.model_dump(by_alias=True) for point in request.known}
+    known = {point.batch_size: cast("MemberCost", point.model_dump(by_alias=True)) for point in request.known}
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))
     total = len(request.members) * len(request.devices) * len(sizes)
     done = 0
@@ -154,8 +143,10 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             member, model.without_lease(), request.inputs, request.outputs, largest, request.quick, rows, request.turns
         )
         for device in request.devices:
-            labels = {"member": member.name, "deviceType": device.type}
-            key = {
+            progress = ProfilingProgress(
+                member=member.name, deviceType=device.type, batchSize=0, done=done, total=total
+            )
+            key: ProfileIdentity = {
                 "digest": member.digest or model.sha256,
                 "deviceType": device.type,
                 "precision": member.precision.value,
@@ -163,7 +154,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             seen: set[int] = set()
             found = dict(known)
             if sizes:
-                yield {**labels, "batchSize": sizes[0], "done": done, "total": total}
+                yield progress | {"batchSize": sizes[0]}
             for record in (
                 _measure_sizes(subject, device, _disjoint_peers(device, request.peers), sizes, known) if sizes else ()
             ):
@@ -171,16 +162,16 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                 yield {**key, **record}
                 if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
                     seen.add(record["batchSize"])
-                    yield {**labels, "batchSize": sizes[len(seen)], "done": done + len(seen), "total": total}
+                    yield progress | {"batchSize": sizes[len(seen)], "done": done + len(seen)}
             if request.folds:
                 yield from _profile_fusion(subject, device, found, key)
             done += len(sizes)
-            yield {**labels, "batchSize": 0, "done": done, "total": total}
+            yield progress | {"done": done}
 
 
 def _profile_fusion(
-    subject: ProfiledMember, device: Device, records: Mapping[int, dict[str, Any]], key: Mapping[str, str]
-) -> Iterator[dict[str, Any]]:
+    subject: ProfiledMember, device: Device, records: Mapping[int, MemberCost], key: ProfileIdentity
+) -> Iterator[MemberRecord]:
     """Yield the records with their fusion cost, the profile's key and the member's architecture."""
     measured = list(measure_fusion_cost(subject, device, records, is_quick=subject.is_quick))
     architecture = None
@@ -211,13 +202,13 @@ def _measure_sizes(
     device: Device,
     peer_devices: Sequence[Device],
     sizes: tuple[int, ...],
-    known: Mapping[int, dict[str, Any]],
-) -> Iterator[dict[str, Any]]:
+    known: Mapping[int, MemberCost],
+) -> Iterator[MemberCost]:
     """Yield two records for each useful size that fits: its first sample, and its final result."""
     seconds = {size: record["seconds"] for size, record in known.items()}
     limit = QUICK_BATCH_SECONDS if subject.is_quick else math.inf
     while sizes:
-        found: list[dict[str, Any]] = []
+        found: list[MemberCost] = []
         with profiling_processes(subject, device, peer_devices) as (process, peers):
             try:
                 for record in _take_first_samples(process, peers, sizes, seconds, limit):
@@ -245,7 +236,7 @@ def _measure_sizes(
             yield from _resample(process, peers, found)
 
 
-def _favor_large_batches(found: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def _favor_large_batches(found: Sequence[MemberCost]) -> Iterator[MemberCost]:
     """Yield records whose cost per row falls with the size, so that the noise of single samples picks no small size."""
     per_row = 0.0
     for record in reversed(found):
@@ -259,12 +250,12 @@ def _take_first_samples(
     sizes: tuple[int, ...],
     known_seconds: Mapping[int, float],
     max_seconds: float = math.inf,
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[MemberCost]:
     """Yield one sample of each size, up to the largest useful one or to a batch that takes `max_seconds`."""
     memory_bytes, seconds = process.loaded(), dict(known_seconds)
     for size in sizes:
         peers.run(size, memory_bytes)
-        record: dict[str, Any] = {"batchSize": size, **process.sample(size)}
+        record = cast("MemberCost", {"batchSize": size, **process.sample(size)})
         memory_bytes, seconds[size] = record["memoryBytes"], record["seconds"]
         yield record
         # A forest becomes many times faster with its engines, so its plan needs the larger sizes.
@@ -273,9 +264,9 @@ def _take_first_samples(
             return
 
 
-def _resample(process: ProfilingProcess, peers: BackgroundLoad, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _resample(process: ProfilingProcess, peers: BackgroundLoad, found: list[MemberCost]) -> list[MemberCost]:
     """Take more samples and return the records with median times, or nothing if memory runs out."""
-    samples = {record["batchSize"]: [record] for record in found}
+    samples: dict[int, list[Mapping[str, Any]]] = {record["batchSize"]: [record] for record in found}
     memory_bytes = found[-1]["memoryBytes"]
 
     def seconds(size: int, part: str = "seconds") -> list[float]:
@@ -295,13 +286,12 @@ def _resample(process: ProfilingProcess, peers: BackgroundLoad, found: list[dict
     except OutOfMemoryError as error:
         logger.warning("%s; it is not measured again", error)
         return []
-    return [
-        {
-            **record,
-            **{part: statistics.median(seconds(record["batchSize"], part)) for part in TIMING_KEYS if part in record},
-        }
-        for record in found
-    ]
+    medians = [record.copy() for record in found]
+    for record in medians:
+        for part in TIMING_KEYS:
+            if part in record:
+                record[part] = statistics.median(seconds(record["batchSize"], part))
+    return medians
 
 
 def check(request: CheckRequest, cache: Path) -> Iterator[CheckResult]:

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.commands.profile_records import ItemFacts, TransformRecord
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
 from ensemble_runtime.config.transforms.spec import get_memory_budget, list_transform_files
@@ -41,7 +42,7 @@ _SHORTEST_SECONDS = 1e-7
 """A profile's time must be positive."""
 
 
-def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapping[str, str]) -> list[dict[str, Any]]:
+def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapping[str, str]) -> list[TransformRecord]:
     """Return one record for each batch size, as `profiler.profile` does, with the facts about an item in `transform`.
 
     If no valid item can be made up, the only record has the memory of the loaded transforms, and no `rowsPerItem`.
@@ -71,16 +72,19 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     has_budget = get_memory_budget(request.transforms) is not None
     peak = loaded if has_budget else read_process_memory()["VmHWM"]
     unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
-    facts = {"item": measurement.item, "itemBytes": measurement.item_bytes, "files": unpinned}
-    record = {
-        "digest": request.digest,
-        "deviceType": TRANSFORM_DEVICE_TYPE,
-        "precision": Precision.FP32.value,
-        "memoryBytes": max(0, peak - before),
-        "transform": facts | ({} if measurement.rows is None else {"rowsPerItem": measurement.rows}),
-    }
+    facts = ItemFacts(item=measurement.item, itemBytes=measurement.item_bytes, files=unpinned)
+    if measurement.rows is not None:
+        facts["rowsPerItem"] = measurement.rows
     return [
-        record | {"batchSize": size, "seconds": max(seconds, _SHORTEST_SECONDS)}
+        TransformRecord(
+            digest=request.digest,
+            deviceType=TRANSFORM_DEVICE_TYPE,
+            precision=Precision.FP32.value,
+            memoryBytes=max(0, peak - before),
+            transform=facts,
+            batchSize=size,
+            seconds=max(seconds, _SHORTEST_SECONDS),
+        )
         for size, seconds in measurement.seconds.items()
     ]
 

@@ -10,7 +10,7 @@ import base64
 import gzip
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ _MAX_UNPACKED = 2**20
 _REASON_BYTES = 2048
 
 
-def pack(records: Sequence[dict[str, Any]]) -> str:
+def pack(records: Sequence[Mapping[str, object]]) -> str:
     """Encode records as JSON lines, gzip and base64. Trailing records are dropped to stay within `MAX_BYTES`."""
     kept = len(records)
     while True:

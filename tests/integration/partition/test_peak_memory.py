@@ -41,6 +41,12 @@ HIDDEN, LAYERS, STEPS, ROWS = 512, 4, 12, 2
 MEMORY = Partition(objective=PartitionObjective.MEMORY, latency_ms=60_000)
 
 
+def cover_peak(record, found, *, on_gpu):
+    raised = dict(record)
+    report._cover_peak_memory(raised, found, on_gpu)
+    return raised
+
+
 def request_of(models: ModuleType, folder: Path, devices: tuple[Device, Device], hidden: int) -> PartitionRequest:
     path = folder / "model.onnx"
     onnx.save(models.stacked("LSTM", hidden, LAYERS, STEPS), str(path))
@@ -133,16 +139,16 @@ def test_unplanned_host_memory_is_charged_to_second_device(
     planned: tuple[int, int], found: PeakMemory, kept: tuple[int, int]
 ) -> None:
     record = dict(zip(("memoryBytes", "secondBytes"), planned, strict=True))
-    assert tuple(report._peak_memory_fields(record, found, on_gpu=False).values()) == kept
+    assert tuple(cover_peak(record, found, on_gpu=False).values()) == kept
 
 
 def test_gpu_worker_overhead_is_not_charged_twice() -> None:
     """The pod already requests host memory for a GPU process and for staging its weights."""
     record = {"memoryBytes": 100, "secondBytes": 70}
     found = PeakMemory(main_bytes=GPU_CELL_BYTES + 1000, gpu_bytes=300)
-    assert report._peak_memory_fields(record, found, on_gpu=True) == {"memoryBytes": 300, "secondBytes": 700}
+    assert cover_peak(record, found, on_gpu=True) == {"memoryBytes": 300, "secondBytes": 700}
     small = PeakMemory(main_bytes=GPU_CELL_BYTES, gpu_bytes=20)
-    assert report._peak_memory_fields(record, small, on_gpu=True) == record
+    assert cover_peak(record, small, on_gpu=True) == record
 
 
 class Meter(GpuMemoryMeter):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
+from ensemble_runtime.commands.partition_records import PartitionReport
 from ensemblectl.cli.output import OutputFormat, emit, save_html
 from ensemblectl.partition.rendering import render_partition, render_partition_html
 
 
-def show_partition(file: Path, report: dict[str, Any], html: Path | None, output: OutputFormat) -> None:
+def show_partition(file: Path, report: PartitionReport, html: Path | None, output: OutputFormat) -> None:
     """Print the schedule that `partition_model` finds."""
     if html is not None:
         save_html(html, render_partition_html(file.name, report))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from pydantic import Field
+from typing_extensions import TypedDict
 
-from ensemble_runtime.commands.base import Command, Report
+from ensemble_runtime.commands.base import Command
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
@@ -22,6 +24,20 @@ class PredictorImportRequest(Schema):
     folder: Path = Field(description="An empty folder for the derived files.")
     model: str | None = Field(None, description="The model to serve; by default the best.")
     table: tuple[SampleColumn, ...] = ()
+
+
+class ImportedPredictor(TypedDict):
+    """The parts of the manifest for a predictor, and the decisions to report."""
+
+    generator: str
+    options: dict[str, Any]
+    members: list[dict[str, Any]]
+    inputs: list[dict[str, Any]]
+    outputs: list[dict[str, Any]]
+    problemType: str
+    fallbacks: dict[str, str]
+    unusedModels: list[str]
+    verifiedRows: int
 
 
 class PredictorCheckRequest(Schema):
@@ -44,7 +60,7 @@ IMPORT_PREDICTOR = Command(
     "import a predictor",
     f"{__package__}.conversion.predictor:import_predictor",
     PredictorImportRequest,
-    Report,
+    ImportedPredictor,
     preload=_LIBRARIES,
 )
 CHECK_PREDICTOR = Command(

@@ -13,7 +13,7 @@ from ensemble_runtime.versions.pins import Pins
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.importers.base import ImportedEnsemble, Importer, ImportRequest
-from ensemblectl.integrations.autogluon.commands import IMPORT_PREDICTOR, PredictorImportRequest
+from ensemblectl.integrations.autogluon.commands import IMPORT_PREDICTOR, ImportedPredictor, PredictorImportRequest
 from ensemblectl.messages import format_names
 
 _BATCH_SIZES = [1, 32, 256]
@@ -65,7 +65,7 @@ def _build_member(fold: Mapping[str, Any], request: ImportRequest, versions: Pin
     return {"name": fold["name"], **level, "weight": fold["weight"], **planning, "model": model}
 
 
-def _report(result: Mapping[str, Any], decisions: Decisions) -> None:
+def _report(result: ImportedPredictor, decisions: Decisions) -> None:
     members = result["members"]
     levels = max(member["level"] for member in members)
     decisions.add(

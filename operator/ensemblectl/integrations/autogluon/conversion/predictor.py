@@ -32,7 +32,7 @@ from ensemble_runtime.integrations.autogluon.features import (
 )
 from ensemble_runtime.integrations.autogluon.files import write_file
 from ensemble_runtime.integrations.autogluon.loading import load_predictor
-from ensemblectl.integrations.autogluon.commands import PredictorImportRequest
+from ensemblectl.integrations.autogluon.commands import ImportedPredictor, PredictorImportRequest
 from ensemblectl.integrations.autogluon.conversion.folds import (
     Rows,
     Targets,
@@ -49,7 +49,7 @@ _TRAINING_ROWS = 200
 _MISSING_RATE = 0.15
 
 
-def import_predictor(request: PredictorImportRequest) -> dict[str, Any]:
+def import_predictor(request: PredictorImportRequest) -> ImportedPredictor:
     """Write the files, and return the parts of the spec with file names in place of sources, and what to report.
 
     Raises:
@@ -64,7 +64,7 @@ def import_predictor(request: PredictorImportRequest) -> dict[str, Any]:
         return _convert(request, predictor, name)
 
 
-def _convert(request: PredictorImportRequest, predictor: Any, name: str) -> dict[str, Any]:
+def _convert(request: PredictorImportRequest, predictor: Any, name: str) -> ImportedPredictor:
     # 1. Find the models that the result depends on.
     targets = read_targets(predictor)
     graph = read_graph(predictor._trainer, name)
