@@ -7,9 +7,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_lost_score, measure_scale
+from ensemble_runtime.compare.comparators import (
+    Scale,
+    compare_labels,
+    compare_values,
+    measure_lost_score,
+    measure_scale,
+)
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
+from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.compare.tolerances import FP32, Tolerance, is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemblectl.client.inference import predict
@@ -44,8 +51,9 @@ def compare_servers(
             served = predict(server, chunk, rows_per_request=_CHUNK_ITEMS, parameters={}, outputs=names).outputs
             expected = predict(reference, chunk, rows_per_request=_CHUNK_ITEMS, parameters={}, outputs=names).outputs
             for name in names:
+                spec = server.outputs[name]
                 pairs = zip(expected[name], served[name], strict=True)
-                differences[name] += [measure_difference(server.outputs[name], *pair, tolerance) for pair in pairs]
+                differences[name] += [measure_difference(spec, *pair, tolerance, expected[name]) for pair in pairs]
     # A label changes with the smallest difference in a near tie, so the probabilities decide if they are there.
     judged = [name for name in names if not (server.outputs[name].is_derived and server.outputs[name].of in names)]
     return [_summarize(name, np.array(differences[name]), rows, tolerance) for name in judged]
@@ -75,8 +83,13 @@ def _summarize(output: str, differences: Array, rows: Array, tolerance: Toleranc
     )
 
 
-def measure_difference(spec: TensorSpec, expected: Any, served: Any, tolerance: Tolerance = FP32) -> float:
-    """Return how far two results for one item are apart: 0 if they are equal, and about 1 if they are unrelated."""
+def measure_difference(
+    spec: TensorSpec, expected: Any, served: Any, tolerance: Tolerance = FP32, batch: Array | None = None
+) -> float:
+    """Return how far two results for one item are apart: 0 if they are equal, and about 1 if they are unrelated.
+
+    `batch` has the expected results of several items, which show the scale of each target better than one does.
+    """
     if isinstance(expected, bytes) or isinstance(served, bytes):
         return float(expected != served)
     if spec.kind is OutputKind.DETECTION:
@@ -89,8 +102,12 @@ def measure_difference(spec: TensorSpec, expected: Any, served: Any, tolerance: 
     if served.dtype.kind != "f" or spec.labels:
         return float(compare_labels(expected, served)[0])
     is_absolute = spec.has_probabilities or spec.kind is OutputKind.UNCERTAINTY
-    scale = 1.0 if is_absolute else measure_scale([expected])
-    errors = compare_values(expected, served, scale or 1.0, per_row=is_reduced_precision(tolerance.relative))
+    is_reduced = is_reduced_precision(tolerance.relative)
+    scale: Scale = 1.0
+    if not is_absolute:
+        rows = expected if batch is None else batch
+        scale = separate_targets(measure_scale([expected]), [rows], is_reduced=is_reduced)
+    errors = compare_values(expected, served, scale or 1.0, per_row=is_reduced)
     if not np.isfinite(errors).all():
         return np.inf
     return float(np.quantile(errors, _MAP_QUANTILE) if is_map else errors.max())

@@ -11,6 +11,11 @@ import numpy as np
 
 from ensemble_runtime.vision.boxes import CLASS, SCORE, Array, compute_iou
 
+Scale = float | list[float]
+"""The typical magnitude of an output, or of each of its columns; see `targets`."""
+
+MAX_TARGETS = 1024
+"""A wider row has one scale."""
 _MAX_SAMPLED_VALUES = 100_000
 _ROW_SHARE = 0.05
 """Even in FP32, a value near 0 inherits rounding errors from the large values of its row."""
@@ -28,20 +33,33 @@ def measure_differences(expected: Array, actual: Array) -> Array:
     return differences
 
 
-def compare_values(expected: Array, actual: Array, scale: float, *, per_row: bool = False) -> Array:
+def compare_values(expected: Array, actual: Array, scale: Scale, *, per_row: bool = False) -> Array:
     """Return the error of each value, as (rows, values), relative to that value or to `scale` if that is larger.
 
     Args:
-        scale: The result of `measure_scale`, or 1 to compare probabilities absolutely.
+        scale: The result of `measure_scale` or `separate_targets`, or 1 to compare probabilities absolutely.
         per_row: Whether errors are relative to the largest value of their row, as those of a reduced precision are.
     """
     magnitudes = _measure_magnitudes(expected)
-    peaks = magnitudes.max(axis=1, keepdims=True, initial=0)
+    if isinstance(scale, list) and len(scale) != magnitudes.shape[1]:  # the shape of the rows varies
+        scale = max(scale)
+    peaks = _find_peaks(magnitudes, scale)
     divisors = peaks if per_row else np.maximum(magnitudes, _ROW_SHARE * peaks)
     differences = flatten_rows(measure_differences(expected, actual))
     with np.errstate(divide="ignore", over="ignore"):
         np.divide(differences, np.maximum(divisors, scale), out=differences, where=differences > 0)
     return differences
+
+
+def _find_peaks(magnitudes: Array, scale: Scale) -> Array:
+    """Return the largest magnitude of each row, among the columns of the same scale."""
+    if not isinstance(scale, list):
+        return np.asarray(magnitudes.max(axis=1, keepdims=True, initial=0))
+    peaks = np.empty_like(magnitudes)
+    for shared_scale in set(scale):
+        columns = np.equal(scale, shared_scale)
+        peaks[:, columns] = magnitudes[:, columns].max(axis=1, keepdims=True)
+    return peaks
 
 
 def measure_scale(batches: Iterable[Array], *, per_row: bool = False, may_be_probabilities: bool = False) -> float:
@@ -116,7 +134,7 @@ def flatten_rows(values: Array) -> Array:
 def subsample_rows(values: Array) -> Array:
     """Return fixed random positions of each row, if the array is large; a mask can have millions of values."""
     rows = flatten_rows(values)
-    if rows.size <= _MAX_SAMPLED_VALUES:
+    if rows.size <= _MAX_SAMPLED_VALUES or rows.shape[1] <= MAX_TARGETS:
         return rows
     return rows[:, np.random.default_rng(0).integers(0, rows.shape[1], 1 + _MAX_SAMPLED_VALUES // len(rows))]
 

@@ -8,9 +8,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.compare.comparators import compare_values, measure_differences, measure_lost_score, measure_scale
+from ensemble_runtime.compare.comparators import (
+    Scale,
+    compare_values,
+    measure_differences,
+    measure_lost_score,
+    measure_scale,
+)
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.compare.targets import separate_targets
+from ensemble_runtime.compare.tolerances import Tolerance, is_reduced_precision
 
 Array = NDArray[Any]
 
@@ -36,7 +43,10 @@ class ValuePair:
         """
         if self.served.dtype.kind != "f" or self.expected.dtype.kind not in "biuf":
             return _any_in_row(self.measure_differences() > 0)
-        scale = 1.0 if self.are_probabilities else measure_scale([self.expected])
+        scale: Scale = 1.0
+        if not self.are_probabilities:
+            batches = [self.expected]
+            scale = separate_targets(measure_scale(batches), batches, is_reduced=is_reduced_precision(tolerance))
         return _any_in_row(compare_values(self.expected, self.served, scale or 1.0) > tolerance)
 
     def find_class_changes(self) -> NDArray[np.bool_]:

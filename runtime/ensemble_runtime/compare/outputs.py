@@ -10,18 +10,36 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_scale, subsample_rows
+from ensemble_runtime.compare.comparators import (
+    Scale,
+    compare_labels,
+    compare_values,
+    max_magnitude,
+    measure_scale,
+    subsample_rows,
+)
+from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.compare.tolerances import FP32, is_reduced_precision
 from ensemble_runtime.vision.boxes import Array
 
 
-def measure_scales(batches: Iterable[Sequence[Array]], tolerance: float) -> list[float]:
+def measure_scales(batches: Iterable[Sequence[Array]], tolerance: float) -> list[Scale]:
     """Return the scale of each output over several batches. One row alone may be too near 0 to set it."""
     per_row = is_reduced_precision(tolerance)
-    return [measure_scale(output, per_row=per_row, may_be_probabilities=True) for output in zip(*batches, strict=True)]
+    scales = []
+    for output in zip(*batches, strict=True):
+        scale = measure_scale(output, per_row=per_row, may_be_probabilities=True)
+        scales.append(separate_targets(scale, output, is_reduced=per_row, may_be_probabilities=True))
+    return scales
 
 
-def measure_error(expected: Array, actual: Array, tolerance: float, scale: float) -> float:
+def measure_tree_scale(output: Array, *, is_classifier: bool = False) -> Scale:
+    """Return the largest prediction of each target. Leaves cancel, so a small sum rounds like a large one."""
+    scale = max(max_magnitude(output), float(is_classifier))
+    return separate_targets(scale, [output], may_be_probabilities=True, measure=max_magnitude)
+
+
+def measure_error(expected: Array, actual: Array, tolerance: float, scale: Scale) -> float:
     """Return the largest error of a float output, or the share of the labels that differ."""
     if expected.shape != actual.shape:
         return math.inf
@@ -31,7 +49,7 @@ def measure_error(expected: Array, actual: Array, tolerance: float, scale: float
 
 
 def are_outputs_close(
-    expected: Sequence[Array], actual: Sequence[Array], tolerance: float, scales: Sequence[float]
+    expected: Sequence[Array], actual: Sequence[Array], tolerance: float, scales: Sequence[Scale]
 ) -> bool:
     """Return whether all values and labels of all outputs match."""
     outputs = zip(expected, actual, scales, strict=True)
@@ -39,7 +57,7 @@ def are_outputs_close(
 
 
 def relative_difference(
-    expected: Sequence[Array], actual: Sequence[Array], tolerance: float = FP32.relative, scales: Sequence[float] = ()
+    expected: Sequence[Array], actual: Sequence[Array], tolerance: float = FP32.relative, scales: Sequence[Scale] = ()
 ) -> float:
     """Return the largest error in a subsample of the float outputs. By default, this batch sets the scales.
 

@@ -24,7 +24,7 @@ from ensemble_runtime.backends.checks import (
     synthetic_inputs,
 )
 from ensemble_runtime.compare import tolerances
-from ensemble_runtime.compare.comparators import max_magnitude, subsample_rows
+from ensemble_runtime.compare.comparators import Scale, max_magnitude, subsample_rows
 from ensemble_runtime.compare.outputs import are_outputs_close, measure_scales, relative_difference
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda import CudaError, find_cuda_error
@@ -342,7 +342,7 @@ class ModelBenchmark(Benchmark[Model]):
     is_slow: bool = False
     checks_indices: bool = False
     """See `find_distinct_rows`."""
-    scales: Sequence[float] | None = None
+    scales: Sequence[Scale] | None = None
     """The scale of each output. `guard` measures it unless it is known."""
     make_rows: MakeRows | None = None
     """Replaces the synthetic inputs, to which a model may hardly respond."""

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.backends.base import Model
+from ensemble_runtime.compare.comparators import Scale
 from ensemble_runtime.config import Device, DeviceKind, Member
 from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE, select_valid_decisions
 from ensemble_runtime.devices.binding import thread_count
@@ -53,7 +54,7 @@ class StoredDecision:
         """The candidates to pass to `autotune`."""
         self.engines: str | None = None
         """The stored engine for each batch size, separated by commas, or a single one for all sizes."""
-        self.scales: Sequence[float] | None = None
+        self.scales: Sequence[Scale] | None = None
         """The scale of each output, for the engines' guard."""
         self._key = artifacts.compute_key(self._name) if self._persists and artifacts.is_enabled else None
         if self._key is not None:
@@ -75,7 +76,7 @@ class StoredDecision:
         logger.info("%s: autotuning is postponed", subject)
         return True
 
-    def save(self, choices: Mapping[int, Choice[Model]], scales: Sequence[float] | None, cache: TuningCache) -> None:
+    def save(self, choices: Mapping[int, Choice[Model]], scales: Sequence[Scale] | None, cache: TuningCache) -> None:
         """Store a new decision and offer it to other pods, unless the next start may well decide otherwise."""
         # Several threads are timed by the wall clock, which requests disturb.
         is_disturbed = is_beside_serving() and thread_count(self._device) > 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Sequence
 from time import perf_counter
 
@@ -11,7 +11,9 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, summarize_error
-from ensemble_runtime.compare.outputs import measure_error, measure_scales
+from ensemble_runtime.compare.comparators import Scale
+from ensemble_runtime.compare.outputs import measure_error
+from ensemble_runtime.compare.running_scale import RunningScale
 from ensemble_runtime.compare.tolerances import INT8, widen_for_serving
 from ensemble_runtime.engines.base import UnsupportedBatchError
 from ensemble_runtime.engines.tuning_cache import TuningCache
@@ -25,12 +27,10 @@ NOT_FINITE = "it returned NaN or infinity"
 _MAX_SHAPES = 1024
 _SAMPLE_INTERVAL = 200
 """After a sample, the engine computes for this multiple of the sample's time, so samples take 0.5% of the time."""
-_SCALE_SAMPLES = 256
-"""The scale of an output follows this many samples, so that no single request sets it."""
 _MAX_EXCESS_OUTLIERS = 6
 """An INT8 engine is demoted once this many more sampled rows have differed than its share of outliers explains."""
 
-_ComparedOutput = tuple[Array, Array, float]
+_ComparedOutput = tuple[Array, Array, Scale]
 """The reference's values of an output, the engine's, and their scale."""
 
 
@@ -38,7 +38,7 @@ class EngineGuard:
     """Decides when to sample an engine's outputs, and when to demote it."""
 
     def __init__(
-        self, subject: str, engines: Sequence[str], tolerance: float, cache: TuningCache, scales: Sequence[float] = ()
+        self, subject: str, engines: Sequence[str], tolerance: float, cache: TuningCache, scales: Sequence[Scale] = ()
     ) -> None:
         """Start trusting the engines.
 
@@ -54,8 +54,9 @@ class EngineGuard:
         self._load_tolerance = tolerance
         self._tolerance = widen_for_serving(tolerance)
         self._excess_outliers = 0.0
-        self._load_scales = dict(enumerate(scales))
-        self._sampled_scales: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_SCALE_SAMPLES))
+        self._scales: dict[int, RunningScale] = defaultdict(lambda: RunningScale(tolerance))
+        for output, scale in enumerate(scales):
+            self._scales[output] = RunningScale(tolerance, scale)
         self._failures = 0
         self._seconds_until_sample = 0.0
         self.is_demoted = False
@@ -76,7 +77,7 @@ class EngineGuard:
         # Rounding can flip the label of a near tie, so labels count only if there are no scores.
         floats = [i for i, output in enumerate(expected) if output.dtype.kind == "f"]
         indices = floats or range(len(expected))
-        compared = [(expected[i], actual[i], self._update_scale(first + i, expected[i])) for i in indices]
+        compared = [(expected[i], actual[i], self._scales[first + i].update(expected[i])) for i in indices]
         if self.is_quantized:
             self._count_outliers(compared)
             matches = self._excess_outliers <= _MAX_EXCESS_OUTLIERS
@@ -98,13 +99,6 @@ class EngineGuard:
         logger.warning("%s: the reference model computed a batch on which the engine failed: %s", self._subject, text)
         if self._failures >= MAX_FAILURES:
             self._demote(f"it failed on {MAX_FAILURES} batches that the reference model computed: {text}")
-
-    def _update_scale(self, output: int, expected: Array) -> float:
-        """Record a sample of an output, and return the scale for it."""
-        history = self._sampled_scales[output]
-        history.extend(measure_scales([[expected]], self._load_tolerance))
-        (typical,) = measure_scales([[np.array(history)]], self._load_tolerance)
-        return max(typical, history[-1], self._load_scales.get(output, 0.0))
 
     def _count_outliers(self, compared: Sequence[_ComparedOutput]) -> None:
         """Add a sample to a cumulative sum (CUSUM), since a batch may have too few rows to show a share."""

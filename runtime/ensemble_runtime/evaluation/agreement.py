@@ -14,6 +14,7 @@ from ensemble_runtime.combine.outputs import OutputRules, combine_outputs
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Mask, member_shares
 from ensemble_runtime.combine.rules.registry import make_row_rule
 from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_differences, measure_scale
+from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.config import OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.config.rules import rule_traits
@@ -90,7 +91,8 @@ class Agreement:
             values = np.ma.masked_invalid(sample[i].astype(np.float64))
             spread = np.ma.maximum(values.std(axis=0), _MIN_RELATIVE_SPREAD * abs(values).mean(axis=0))
             self._spreads[i] = np.ma.filled(spread, 0.0)
-            self._scales[i] = measure_scale([sample[i]], per_row=True)
+            scale = measure_scale([sample[i]], per_row=True)
+            self._scales[i] = separate_targets(scale, [sample[i]], is_reduced=True)
 
     def find_agreeing_rows(self, expected: Outputs, actual: Outputs) -> Mask:
         """Return a mask of the rows that agree. A row with NaN or infinity never does."""

@@ -8,6 +8,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.compare.comparators import compare_boxes, compare_labels, compare_values, measure_scale
+from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.compare.tolerances import is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
@@ -71,7 +72,8 @@ def _measure_row_errors(
 ) -> list[float]:
     per_row = is_reduced_precision(tolerance.relative)
     may_be_probabilities = spec.kind is None or spec.has_probabilities
-    scale = measure_scale(expected, per_row=per_row, may_be_probabilities=may_be_probabilities)
+    typical = measure_scale(expected, per_row=per_row, may_be_probabilities=may_be_probabilities)
+    scale = separate_targets(typical, expected, is_reduced=per_row, may_be_probabilities=may_be_probabilities)
     pairs = zip(expected, actual, strict=True)
     return [float(compare_values(*pair, scale, per_row=per_row).max(initial=0)) for pair in pairs]
 

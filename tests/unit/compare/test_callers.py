@@ -1,11 +1,12 @@
-"""Every check rejects errors of 40% in prices of 100 beside one of 50,000, and accepts rounding."""
+"""Every check rejects errors in small values beside large ones, in other rows or columns, and accepts rounding."""
 
 import numpy as np
 import pytest
 
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
-from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.outputs import are_outputs_close, measure_tree_scale, relative_difference
+from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.engines.autotune import ModelBenchmark
 from ensemble_runtime.engines.guard import EngineGuard
@@ -39,7 +40,9 @@ def passes_verify(expected, actual, tolerance):
 
 def passes_items(expected, actual, tolerance):
     pairs = zip(expected, actual, strict=True)
-    return all(measure_difference(declare(expected), *pair, tolerance) <= tolerance.relative for pair in pairs)
+    return all(
+        measure_difference(declare(expected), *pair, tolerance, expected[:4]) <= tolerance.relative for pair in pairs
+    )
 
 
 def passes_self_check(expected, actual, tolerance):
@@ -86,6 +89,10 @@ def passes_agreement(expected, actual, tolerance):
         cells=[{"device": "d", "member": "m", "batchSize": 4}],
     )
     return Agreement(config, tolerance.relative, [expected]).find_agreeing_rows([expected], [actual]).all()
+
+
+def passes_tree_tuning(expected, actual, tolerance):
+    return are_outputs_close([expected], [actual], tolerance.relative, [measure_tree_scale(expected)])
 
 
 RUNTIME_CHECKS = [
@@ -138,3 +145,58 @@ def test_tiny_probabilities_may_round_to_zero(passes):
     probabilities = np.array([0.9] + [1e-8] * 31, "f4").reshape(-1, 1)
 
     assert passes(probabilities, probabilities.round(7), tolerances.FP32)
+
+
+def draw_targets(random):
+    """Return 32 rows of 2 to 6 targets, whose sizes are equal or powers of 100 apart."""
+    units = [3e5, *random.choice([3e5, 3e3, 30, 0.3, 0.003], random.integers(1, 6))]
+    signs = random.choice([-1, 1], len(units))
+    return (random.uniform(0.5, 1.5, (32, len(units))) * signs * random.permutation(units)).astype("f4")
+
+
+@pytest.mark.parametrize("precision", PRECISIONS)
+@pytest.mark.parametrize("passes", CHECKS)
+def test_each_target_has_its_own_scale_in_rows_of_unlike_sizes(passes, precision):
+    tolerance = PRECISIONS[precision]
+    for seed in range(12):
+        random = np.random.default_rng(seed)
+        expected = draw_targets(random)
+        large_rows = random.choice(np.arange(4, 32), seed % 3, replace=False)
+        expected[large_rows] *= 500
+        rounded = expected * random.uniform(1 - tolerance.relative / 20, 1, expected.shape).astype("f4")
+        wrong = expected.copy()
+        wrong[:, random.integers(expected.shape[1])] *= 2
+        wrong[large_rows] = expected[large_rows]
+
+        assert passes(expected, rounded, tolerance), seed
+        assert not passes(expected, wrong, tolerance), seed
+
+
+@pytest.mark.parametrize("rows", [1, 3, 32])
+@pytest.mark.parametrize("passes", [passes_verify, passes_items, passes_self_check, passes_export, passes_tree_tuning])
+def test_price_hides_no_error_of_one_percent_in_a_rate(passes, rows):
+    expected = np.float32(np.random.default_rng(0).uniform(0.8, 1.2, (rows, 2)) * [300_000, 0.05])
+
+    assert passes(expected, expected * (1 + 1e-6), tolerances.FP32)
+    assert not passes(expected, expected * np.float32([1, 1.01]), tolerances.FP32)
+
+
+@pytest.mark.parametrize("variation", [0, 0.001, 1])
+@pytest.mark.parametrize("has_relu", [False, True])
+def test_value_that_is_small_by_chance_may_have_the_noise_of_its_row(variation, has_relu):
+    for seed in range(100):
+        random = np.random.default_rng(seed)
+        rows, width = random.choice([1, 2, 3, 8, 32]), random.choice([10, 100, 1000])
+        logits = random.normal(size=width) + variation * random.normal(size=(rows, width))
+        logits[:, 0] += 5
+        noisy = logits + random.uniform(-5e-6, 5e-6, logits.shape)
+        if has_relu:
+            logits, noisy = logits.clip(0), noisy.clip(0)
+
+        assert passes_export(logits, noisy, tolerances.FP32), seed
+
+
+def test_log_probabilities_of_a_confident_model_share_one_scale():
+    other = np.random.default_rng(0).uniform(1e-6, 1e-4, 32)
+
+    assert separate_targets(5.0, [np.log([1 - other, other]).T]) == 5.0

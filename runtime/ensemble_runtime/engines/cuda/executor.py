@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model, Rows
+from ensemble_runtime.compare.comparators import Scale
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 
@@ -29,7 +30,7 @@ class BatchExecutor(Protocol):
     Each step is called in batch order. Different steps of different batches may overlap.
     """
 
-    scales: Sequence[float]
+    scales: Sequence[Scale]
     """The scale of each written table in the verification; see `EngineGuard`."""
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
@@ -45,7 +46,7 @@ class SyncExecutor:
     def __init__(self, adapter: BatchAdapter) -> None:
         """Run the adapter's model."""
         self._adapter, self.model = adapter, adapter.model
-        self.scales: Sequence[float] = ()
+        self.scales: Sequence[Scale] = ()
 
     def rebind(self, adapter: BatchAdapter, _: object) -> SyncExecutor:
         return SyncExecutor(replace(adapter, model=self._adapter.model))

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.compare.comparators import Scale
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, sole_result
 from ensemble_runtime.engines.base import Candidate
@@ -44,7 +45,7 @@ class ConcurrentExecutor:
     ) -> None:
         """Each executor must have been created in its thread, and write to its member's outputs of the adapter."""
         self._executors, self._threads, self._adapter = executors, threads, adapter
-        self.scales: Sequence[float] = [scale for executor in executors for scale in executor.scales]
+        self.scales: Sequence[Scale] = [scale for executor in executors for scale in executor.scales]
         if len(self.scales) != len(adapter.outputs):  # a member without a stream engine has none
             self.scales = ()
 

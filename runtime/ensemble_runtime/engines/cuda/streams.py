@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.backends.wrappers import postprocessing_steps, strip_postprocessing
+from ensemble_runtime.compare.comparators import Scale
 from ensemble_runtime.config import IN_FLIGHT, TensorSpec
 from ensemble_runtime.devices.cuda import CudaContext, Event, MemoryCopy, Stream
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, allocate_shared_table
@@ -156,7 +157,7 @@ class StreamExecutor:
         """
         self._device_inputs, self._program, self._adapter = device_inputs, program, adapter
         self._selected = selected
-        self.scales: Sequence[float] = ()
+        self.scales: Sequence[Scale] = ()
         self._download_stream = Stream(device_inputs.cuda)
         self._free: SimpleQueue[_BatchBuffers] = SimpleQueue()
         for _ in range(IN_FLIGHT):

@@ -12,8 +12,8 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.backends.trees.model import Forest, TabularModel, Tree
-from ensemble_runtime.compare.comparators import max_magnitude
-from ensemble_runtime.compare.outputs import are_outputs_close
+from ensemble_runtime.compare.comparators import Scale
+from ensemble_runtime.compare.outputs import are_outputs_close, measure_tree_scale
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.engines.autotune import Benchmark
 from ensemble_runtime.engines.base import Engine, ModelTarget
@@ -237,10 +237,10 @@ class GroupBenchmark(Benchmark[Model]):
     def _expected(self) -> list[Array]:
         return self._reference.predict(self._inputs)
 
-    def measure_scales(self) -> list[float]:
+    def measure_scales(self) -> list[Scale]:
         """Return the scale of each member's output."""
         pairs = zip(self._expected, _list_models(self._group), strict=True)
-        return [max(max_magnitude(output), float(model.is_classifier)) for output, model in pairs]
+        return [measure_tree_scale(output, is_classifier=model.is_classifier) for output, model in pairs]
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`."""

@@ -18,8 +18,7 @@ from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.backends.tables import flatten_inputs
 from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
 from ensemble_runtime.compare import tolerances
-from ensemble_runtime.compare.comparators import max_magnitude
-from ensemble_runtime.compare.outputs import are_outputs_close
+from ensemble_runtime.compare.outputs import are_outputs_close, measure_tree_scale
 from ensemble_runtime.config import Device, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, read_cpu_time, time_calls
@@ -184,8 +183,8 @@ def tune_trees(target: ModelTarget, candidates: Sequence[Candidate[Model]], cach
     model = reference.with_predictor(lambda matrix: predictors[bisect_left(BATCH_SIZES[:-1], len(matrix))](matrix))
     scales = stored.scales
     if scales is None:
-        largest = max_magnitude(reference.predictor(benchmark.ordinary_rows[:16]))
-        scales = [max(largest, float(reference.is_classifier))]
+        predictions = reference.predictor(benchmark.ordinary_rows[:16])
+        scales = [measure_tree_scale(predictions, is_classifier=reference.is_classifier)]
     stored.save(choices, scales, cache)
     return GuardedModel(model, reference, EngineGuard(subject, engines, TOLERANCE, cache, scales))
 
@@ -229,8 +228,7 @@ class ThresholdBenchmark(Benchmark[Model]):
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`."""
-        # Leaves cancel each other, so that a small sum has the rounding error of a large one.
-        scale = max_magnitude(self._cases[0][2])
+        scale = measure_tree_scale(self._cases[0][2])
         for description, matrix, expected in self._cases:
             actual = _get_predictor(result)(matrix).reshape(len(matrix), -1)
             expected = expected.reshape(len(matrix), -1)[:, -actual.shape[1] :]  # both probabilities, or the second
@@ -238,7 +236,7 @@ class ThresholdBenchmark(Benchmark[Model]):
                 return f"outputs differ from the library's by more than {TOLERANCE:g} {description}"
         if self._table_case is not None:
             inputs, expected_outputs = self._table_case
-            scales = list(map(max_magnitude, expected_outputs))
+            scales = list(map(measure_tree_scale, expected_outputs))
             if not are_outputs_close(expected_outputs, result.predict(inputs), TOLERANCE, scales):
                 return f"outputs differ from the library's by more than {TOLERANCE:g} for a DataFrame of categories"
         return None
