@@ -11,6 +11,9 @@ import yaml
 from ensemble_operator.manifests.transforms import get_transform_key
 from ensemblectl.manifest_file import read_manifest
 
+OPENVINO = "onnx.cpu.openvino"
+"""The engine that autotuning selects for most networks on a CPU."""
+
 
 def add_fixed_profiles(manifest: Path) -> None:
     """Limit a manifest to one CPU core, and append profiles of its members and transforms.
@@ -31,16 +34,16 @@ def add_fixed_profiles(manifest: Path) -> None:
     manifest.write_text(yaml.safe_dump_all(documents))
 
 
-def pin_plan(manifest: Path, batch_size: int = 1) -> Path:
+def pin_plan(manifest: Path, batch_size: int = 1, engine: str | None = None) -> Path:
     """Write a copy of a manifest for which `up` neither profiles nor autotunes, and return its path.
 
-    The copy runs the reference models with `batch_size`. A test that sends many rows needs a large batch size, because
+    The copy runs `engine`, or else the reference models. A test that sends many rows needs a large batch size, because
     one call for each row can exceed the request timeout on a busy CPU.
     """
     ensemble = yaml.safe_load(manifest.read_text())
     for member in ensemble["spec"]["members"]:
         member["batchSizes"] = [batch_size]
-        member["engines"] = {"disable": ["*"]}
+        member["engines"] = {"disable": ["*"]} if engine is None else {"pin": [engine]}
     pinned = manifest.with_stem("pinned")
     pinned.write_text(yaml.safe_dump(ensemble))
     add_fixed_profiles(pinned)

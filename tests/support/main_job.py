@@ -73,6 +73,12 @@ def read_cells(url: str, name: str) -> list[dict[str, Any]]:
     return [cell | {"member": cell["name"].partition("@")[0]} for cell in statistics["cells"]]
 
 
+def assert_engine_serves(url: str, name: str, engine: str) -> None:
+    """Check that no cell has fallen back to its reference model."""
+    for cell in read_cells(url, name):
+        assert engine in cell["engines"], cell
+
+
 @dataclass(frozen=True)
 class Workspace:
     """A user's folder, in which `ensemblectl` runs with a cache of its own."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -84,3 +85,36 @@ def test_published_classifier_on_long_texts(ensemblectl: Path, name: str, has_pa
     with torch.no_grad():
         logits = transformers.AutoModelForSequenceClassification.from_pretrained(name).eval()(**tokens).logits
     np.testing.assert_allclose(served, logits if has_pairs else logits.softmax(-1), atol=1e-4)
+
+
+@pytest.mark.hub
+def test_published_resnets_on_photos_with_autotuned_engines(ensemblectl: Path) -> None:
+    import timm
+    import torch
+    from PIL import Image
+    from sklearn.datasets import load_sample_images
+
+    names = ["timm/resnet18.a1_in1k", "timm/resnet50.a1_in1k"]
+    Path("photos").mkdir()
+    photos = [Path(shutil.copy(file, "photos")) for file in load_sample_images().filenames]
+    run(ensemblectl, "export", *names, "--to", "models")
+    generated = run(ensemblectl, "init", "models", "--name", "job", "--image", "any", "--data", "photos")
+    Path("ensemble.yaml").write_text(generated.stdout)
+    verified = run(ensemblectl, "verify", "ensemble.yaml", "--data", "photos", "--strict", "--write", "-o", "json")
+    assert [member["result"] for member in json.loads(verified.stdout)["members"]] == ["match", "match"]
+
+    with serve(ensemblectl, "ensemble.yaml", "--wait-for-profiles") as url:
+        run(ensemblectl, "predict", url, "--data", "photos", "--save", "served.npz")
+        cells = read_cells(url, "job")
+    print({cell["name"]: cell["engines"] for cell in cells})
+    assert {cell["verification"] for cell in cells} == {"Verified"}
+
+    expected = []
+    for name in names:
+        model = timm.create_model(f"hf-hub:{name}", pretrained=True).eval()
+        preprocess = timm.data.create_transform(**timm.data.resolve_model_data_config(model))
+        with torch.no_grad():
+            expected.append(model(torch.stack([preprocess(Image.open(photo)) for photo in sorted(photos)])).softmax(-1))
+    with np.load("served.npz") as served:
+        (output,) = (served[name] for name in served.files if served[name].shape[-1] == 1000)
+    np.testing.assert_allclose(output, torch.stack(expected).mean(0), atol=1e-3)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import sys
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,9 +13,9 @@ import transformers
 from typer.testing import CliRunner
 
 from ensemblectl.cli.main import app
-from support.fixed_profiles import pin_plan
+from support.fixed_profiles import OPENVINO, pin_plan
 from support.hub_models import provide_distilbert
-from support.main_job import serve
+from support.main_job import assert_engine_serves, read_json, serve
 
 ENSEMBLECTL = Path(sys.executable).with_name("ensemblectl")
 TEXTS = [
@@ -51,14 +49,13 @@ def test_served_probabilities_match_transformers(
     manifest = tmp_path / "ensemble.yaml"
     manifest.write_text(generated.stdout)
 
-    request = json.dumps({"inputs": [{"name": "text", "datatype": "BYTES", "shape": [len(TEXTS), 1], "data": TEXTS}]})
-    with (
-        serve(ENSEMBLECTL, pin_plan(manifest)) as url,
-        urllib.request.urlopen(f"{url}/v2/models/reviews/infer", request.encode()) as response,
-    ):
-        (output,) = json.load(response)["outputs"]
-
     expected = predict_with_transformers(published)
     # Probabilities near 0 and 1 would hide an error in the logits.
     assert np.any((expected > 0.05) & (expected < 0.95))
-    np.testing.assert_allclose(np.reshape(output["data"], output["shape"]), expected, rtol=0, atol=1e-4)
+    request = {"inputs": [{"name": "text", "datatype": "BYTES", "shape": [len(TEXTS), 1], "data": TEXTS}]}
+
+    for engine in (OPENVINO, "onnx.cpu.attention"):  # the winner depends on the CPU
+        with serve(ENSEMBLECTL, pin_plan(manifest, batch_size=8, engine=engine)) as url:
+            (output,) = read_json(f"{url}/v2/models/reviews/infer", request)["outputs"]
+            assert_engine_serves(url, "reviews", engine)
+        np.testing.assert_allclose(np.reshape(output["data"], output["shape"]), expected, rtol=0, atol=1e-4)

@@ -19,7 +19,8 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from ensemble_runtime.errors import DataError
-from support.fixed_profiles import pin_plan
+from support.fixed_profiles import OPENVINO, pin_plan
+from support.main_job import assert_engine_serves
 from support.nnunet.commands import NAME, import_folder, post_scan, run_ensemblectl, serve
 from support.nnunet.folders import provide_two_folds
 from support.nnunet.volumes import decode_volume, draw_scan, encode_header, encode_volume
@@ -44,7 +45,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     ensemble = yaml.safe_load(manifest.read_text())
     ensemble["spec"]["transforms"][0]["options"]["totalScanMemoryMib"] = 384  # for one scan of LONG_SIZE
     manifest.write_text(yaml.safe_dump(ensemble))
-    with serve(pin_plan(manifest)) as server:
+    with serve(pin_plan(manifest, engine=OPENVINO)) as server:
         yield server.url
 
 
@@ -75,6 +76,7 @@ def test_served_masks_equal_those_of_nnunetv2_predict(url: str, expected: Path, 
     share = np.concatenate(is_equal).mean()
     print(f"{share:.4%} of the voxels are equal")
     assert share >= 0.9999
+    assert_engine_serves(url, NAME, OPENVINO)
 
 
 @pytest.mark.slow

@@ -18,8 +18,8 @@ import pytest
 
 from ensemble_runtime.errors import ModelInvalidError, VerificationError
 from support.detections import fuse_with_reference
-from support.fixed_profiles import pin_plan
-from support.main_job import serve
+from support.fixed_profiles import OPENVINO, pin_plan
+from support.main_job import assert_engine_serves, serve
 from support.yolo.local import generate_spec, load_ensemble
 from support.yolo.models import provide_exports, provide_folds
 
@@ -58,12 +58,14 @@ def assert_within_one_pixel(padded: np.ndarray, expected: np.ndarray, score_tole
     assert nearest.min(axis=1).max() <= 1
 
 
-def assert_served_boxes_match(manifest: Path, exports: Path, files: Sequence[str]) -> None:
+def assert_served_boxes_match(manifest: Path, exports: Path, files: Sequence[str], engine: str | None = None) -> None:
     with serve(ENSEMBLECTL, manifest) as url:
         for photo, members in read_expected(exports, files).items():
             with urllib.request.urlopen(f"{url}/v2/models/yolo/infer", photo.read_bytes()) as response:
                 (output,) = json.load(response)["outputs"]
             assert_within_one_pixel(np.reshape(output["data"], (-1, 6)), combine_boxes(members))
+        if engine is not None:
+            assert_engine_serves(url, "yolo", engine)
 
 
 @pytest.fixture(autouse=True)
@@ -76,7 +78,7 @@ def empty_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_served_folds_match_ultralytics(tmp_path: Path) -> None:
     folds = provide_folds()
     generate_spec(tmp_path, *(folds / file for file in FOLDS))
-    assert_served_boxes_match(pin_plan(tmp_path / "ensemble.yaml"), folds, FOLDS)
+    assert_served_boxes_match(pin_plan(tmp_path / "ensemble.yaml", engine=OPENVINO), folds, FOLDS, OPENVINO)
 
 
 @pytest.mark.slow
