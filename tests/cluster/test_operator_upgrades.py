@@ -140,7 +140,8 @@ def test_upgrade_and_downgrade_restart_no_pod(space: Space, sources: Sources, mo
 @pytest.mark.parametrize(
     "release",
     [
-        "a490328a",
+        "5f9acb54",
+        pytest.param("a490328a", marks=pytest.mark.slow),
         "d3649ced",
         pytest.param("7f0b1a2", marks=pytest.mark.slow),
         pytest.param("5d52c7f", marks=pytest.mark.slow),

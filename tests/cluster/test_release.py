@@ -17,13 +17,13 @@ import pytest
 import yaml
 
 from support.doc_examples import ROOT
+from support.releases import PREVIOUS_RELEASE
 from support.testbed.binaries import CONTROL_PLANE, missing, provide
 from support.testbed.controlplane import ControlPlane
 from support.testbed.helm import Helm
 
 IMAGES = ("operator", "runtime-onnx", "runtime-full", "runtime-cuda12")
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-PREVIOUS_RELEASE = "a490328a"
 REGISTRY = "registry.example.com/ml"
 
 

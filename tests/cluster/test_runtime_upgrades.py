@@ -15,8 +15,9 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+import yaml
 
-from support.releases import PREVIOUS_RELEASE, ROOT, extract_release, read_upgrade_command
+from support.releases import PREVIOUS_RELEASE, RELEASE_4, ROOT, extract_release, read_upgrade_command
 from support.testbed.binaries import provide
 from support.testbed.helm import Helm
 from support.testbed.history import Recording
@@ -29,7 +30,7 @@ NODES = (gpu_node("runtime-a", count=8),)
 NAMES = ("one", "two")
 ONE_GPU = {"kinds": ["GPU"], "max": 1}
 VERSION = version("ensemblectl")
-OLD, NEW = "localhost/ensemble-runtime:0.1.0-full", f"localhost/ensemble-runtime:{VERSION}-full"
+NEW = f"localhost/ensemble-runtime:{VERSION}-full"
 
 
 @dataclass
@@ -41,6 +42,11 @@ class Installation:
     previous: Path
     monkeypatch: pytest.MonkeyPatch
 
+    @property
+    def old_image(self) -> str:
+        chart = yaml.safe_load((self.previous / "charts/ensembles/Chart.yaml").read_text())
+        return f"localhost/ensemble-runtime:{chart['appVersion']}-full"
+
     def upgrade(self, *options: str) -> None:
         self.helm(*read_upgrade_command(), "--namespace", self.space.namespace, *options)
 
@@ -50,7 +56,7 @@ class Installation:
         plane = self.space.plane
         deployment = plane.admin.get(f"/apis/apps/v1/namespaces/{self.space.namespace}/deployments/ensembles")
         (container,) = deployment["spec"]["template"]["spec"]["containers"]
-        source = self.previous if container["image"].endswith(":0.1.0") else ROOT
+        source = ROOT if container["image"].endswith(f":{VERSION}") else self.previous
         settings = {
             entry["name"].removeprefix("ENSEMBLES_").lower(): entry.get("value", "") for entry in container["env"]
         }
@@ -61,12 +67,17 @@ class Installation:
             operator.program.kill(signal.SIGTERM)
 
 
-@pytest.fixture
+@pytest.fixture(params=[PREVIOUS_RELEASE, pytest.param(RELEASE_4, marks=pytest.mark.slow)])
 def installation(
-    kwok: Kwok, nodes: list[str], namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    request: pytest.FixtureRequest,
+    kwok: Kwok,
+    nodes: list[str],
+    namespace: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Installation]:
     helm = Helm(provide(["helm"], print)["helm"], tmp_path, kwok.plane.kubeconfig())
-    previous = extract_release(PREVIOUS_RELEASE, tmp_path / "previous")
+    previous = extract_release(request.param, tmp_path / "previous")
     helm.install("ensembles", namespace, {"watchNamespaces": [namespace]}, chart=previous / "charts" / "ensembles")
     space = Space(kwok.plane, namespace)
     space.profiles("a", "b")
@@ -113,13 +124,13 @@ def test_upgrade_to_a_broken_runtime_causes_no_outage(installation: Installation
     # The upgrade replaces the operator, but no other pod. A default image that cannot start does no harm.
     installation.upgrade("--set", "runtime.full.tag=broken")
     with installation.run_operator():
-        wait_for_runtimes(space, "Outdated", OLD)
+        wait_for_runtimes(space, "Outdated", installation.old_image)
         assert space.plane.kubectl("get", "ie", "-o", "wide", namespace=space.namespace).count("Outdated") == len(NAMES)
         assert list_uids(space) == before
 
         space.delete_pod(space.pods("two")[0])
         wait_for(lambda: any(map(is_ready, space.pods("two"))), "the lost pod's successor")
-        assert space.pods("two")[0]["spec"]["containers"][0]["image"] == OLD
+        assert space.pods("two")[0]["spec"]["containers"][0]["image"] == installation.old_image
 
         before = list_uids(space)
         space.apply("one", devices=ONE_GPU, rollout={"progressTimeoutSeconds": 1})
@@ -136,7 +147,7 @@ def test_command_and_chart_value_move_one_ensemble_at_a_time(installation: Insta
 
     installation.upgrade()
     with installation.run_operator():
-        wait_for_runtimes(space, "Outdated", OLD)
+        wait_for_runtimes(space, "Outdated", installation.old_image)
         recording = Recording(space, "pods")
         done = run_upgrade("--all", "--max-concurrent", "1")
         assert done.returncode == 0, done.stdout + done.stderr

@@ -9,13 +9,13 @@ import pytest
 import yaml
 
 from ensemble_runtime.config.transforms.registry import list_builtin_transform_types, load_options_class
-from support.releases import PREVIOUS_RELEASE, ROOT, extract_release
+from support.releases import RELEASE_4, ROOT, extract_release
 from support.testbed.client import ApiError, Manifest
 from support.testbed.controlplane import ControlPlane
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
-STORED = ROOT / "tests" / "unit" / "stored" / PREVIOUS_RELEASE
+STORED = ROOT / "tests" / "unit" / "stored" / RELEASE_4
 TYPO = {"type": "SlidingWindows", "options": {"overlapp": 0.5}}
 UNUSUAL_TRANSFORMS = [
     {"type": "Photo", "options": {"reduced_decoding": True, "longestSide": None, "resize": [{"size": None}]}},
@@ -87,7 +87,7 @@ def test_upgrade_keeps_stored_objects(control_plane: ControlPlane, namespace: st
         manifest["metadata"]["namespace"] = namespace
         manifests.append(manifest)
     try:
-        control_plane.install_crds(extract_release(PREVIOUS_RELEASE, tmp_path) / "crds")
+        control_plane.install_crds(extract_release(RELEASE_4, tmp_path) / "crds")
         wait_for(lambda: not is_rejected(control_plane, TYPO), "the CRDs of the previous release")
         stored = [admin.create(manifest) for manifest in manifests]
         misspelled = admin.create(declare_ensemble(TYPO, namespace=namespace, name="misspelled"))

@@ -9,26 +9,37 @@ from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
 from ensemble_runtime.partition.report import PartitionRequest
-from ensemble_runtime.profiling.profiler import FetchRequest, ProfileRequest
-
-DOCUMENTS = {
-    "_serve": RuntimeConfig,
-    "_fetch": FetchRequest,
-    "_profile": ProfileRequest,
-    "_profile_transforms": TransformProfileRequest,
-    "_partition": PartitionRequest,
-}
+from ensemble_runtime.profiling.profiler import ProfileRequest
 
 request = json.load(sys.stdin)
+if request["release"] == 4:
+    from ensemble_runtime.profiling.profiler import FetchRequest
+
+    parser = _build_parser()
+else:
+    from ensemble_runtime.commands.model_files import FetchRequest
+
+    parser = _build_parser("serve")  # without the plug-ins, whose entry points are those of the checkout
+
+DOCUMENTS = {
+    "serve": RuntimeConfig,
+    "fetch": FetchRequest,
+    "profile": ProfileRequest,
+    "fetch-updates": RuntimeConfig,
+    "profile-transforms": TransformProfileRequest,
+    "partition": PartitionRequest,
+}
+
 commands = set()
 for pod in request["pods"]:
     if pod["update"]:
         Update.parse(pod["update"].encode())
     for arguments in pod["commands"]:
-        options = _build_parser().parse_args(arguments)
-        commands.add(options.command.__name__)
+        options = parser.parse_args(arguments)
+        command = next(word for word in arguments if word in (*DOCUMENTS, "upload"))
+        commands.add(command)
         if hasattr(options, "document"):
-            DOCUMENTS[options.command.__name__].model_validate_json(pod["files"][options.document.name])
+            DOCUMENTS[command].model_validate_json(pod["files"][options.document.name])
 
 models = [RuntimeConfig, Update, *map(load_options_class, request["transforms"])]
 schemas = {model.__name__: model.model_json_schema() for model in models}

@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS_RELEASE = "a490328a"
+PREVIOUS_RELEASE = "5f9acb54"
+PREVIOUS_VERSION = "0.5.0"
+RELEASE_4 = "a490328a"
+"""The oldest release whose runtime the operator supports. It had the version 0.1.0."""
 _PATHS = ("operator", "runtime", "crds", "charts", "pyproject.toml", "README.md", "LICENSE")
 
 

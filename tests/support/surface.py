@@ -33,7 +33,6 @@ MODULES = (
     "ensemble_runtime.config",
     "ensemble_runtime.errors",
     "ensemble_operator.api",
-    "ensemblectl.inference",
     "ensemble_operator.profiles.profile",
     "ensemble_operator.inventory.device",
 )
@@ -42,6 +41,9 @@ PLANNER = "ensemble_operator.planner"
 """Public only through its `__all__`. Earlier releases also promised its submodules."""
 PLUGINS = "ensemble_runtime.plugins"
 """Public only through its `__all__`."""
+TOOLKIT = ("ensemblectl", "ensemblectl.plugins", "ensemble_operator.inference", "ensemble_operator.plugins")
+"""Public only through their `__all__`."""
+SNAPSHOTS = sorted((ROOT / "tests" / "unit" / "surface").glob("*.tsv"))
 BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "maxLength", "minItems", "maxItems")
 
 Line = tuple[str, str, dict[str, Any]]
@@ -64,7 +66,26 @@ def surface() -> Iterator[Line]:
         yield from _module(importlib.import_module(name))
     yield from _exports(importlib.import_module(PLANNER))
     yield from _exports(importlib.import_module(PLUGINS))
-    yield from _exports(importlib.import_module("ensemblectl.plugins"))
+    for name in TOOLKIT:
+        yield from _exports(importlib.import_module(name))
+
+
+def list_promises() -> Iterator[Line]:
+    """Yield the lines of a new snapshot. A Python name is in it if it is released, or if an `__all__` lists it."""
+    released = {line.split("\t")[1] for file in SNAPSHOTS for line in file.read_text().splitlines()}
+    lines = list(surface())
+    exported = set()
+    for module in (name for kind, name, _ in lines if kind == "module"):
+        for export in getattr(importlib.import_module(module), "__all__", ()):
+            exported |= {module, f"{module}.{export}"}
+    classes = exported - {name for kind, name, _ in lines if kind == "module"}
+
+    for kind, name, promise in lines:
+        is_public = name in released or name in exported or name.rpartition(".")[0] in classes
+        if kind not in ("module", "name", "import"):
+            yield kind, name, promise
+        elif is_public:
+            yield kind.replace("import", "name"), name, promise
 
 
 def import_promise(kind: str, name: str) -> dict[str, Any] | None:
@@ -347,7 +368,7 @@ def _module(module: ModuleType) -> Iterator[Line]:
         if name.startswith("_") or inspect.ismodule(thing):
             continue
         home = getattr(thing, "__module__", None)
-        if isinstance(home, str) and not home.startswith("ensemble_"):
+        if isinstance(home, str) and not home.startswith(("ensemble_", "ensemblectl")):
             continue  # third-party imports are not part of the surface
         if home and home != definer and module.__name__ != "ensemble_runtime.config":
             # Only `config` promises its re-exports. Elsewhere, an import just shows that a name has moved.
@@ -390,6 +411,5 @@ def _signature(thing: Any) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    for one, name, promise in surface():
-        if one != "import":
-            print(one, name, json.dumps(promise, sort_keys=True, default=str), sep="\t")
+    for one, name, promise in list_promises():
+        print(one, name, json.dumps(promise, sort_keys=True, default=str), sep="\t")

@@ -6,7 +6,7 @@ A runtime rejects unknown fields, subcommands and flags, and ignores unknown env
 - A manifest field that reaches the runtime is listed in `NEWER_FIELDS`.
 - Anything that the operator adds by itself depends on `PodSettings.runtime_release`.
 
-`tests/unit/manifests/test_previous_runtime.py` checks both with the source of the previous release.
+`tests/unit/manifests/test_previous_runtime.py` checks both with the sources of release 4 and later.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 
-CURRENT_RELEASE = 5
+CURRENT_RELEASE = 6
 UNRECORDED_RELEASE = 4
 """The last release whose operator did not record runtimes."""
 RUNTIME_TOO_OLD = "RuntimeTooOld"

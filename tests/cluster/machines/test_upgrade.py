@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.releases import PREVIOUS_RELEASE, extract_release, read_upgrade_command
+from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, extract_release, read_upgrade_command
 from support.testbed import enclosure, images
 from support.testbed.cluster import OPERATORS, Cluster
 from support.testbed.machines import Machines
@@ -20,7 +20,7 @@ from support.testbed.served import READY_SECONDS, Served
 from support.wheels import build_wheel
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-OLD, NEW = "0.1.0", version("ensemblectl")
+OLD, NEW = PREVIOUS_VERSION, version("ensemblectl")
 OPERATOR, RUNTIME = "localhost/ensemble-operator", "localhost/ensemble-runtime"
 WAIT = ("--wait", "--timeout", "240s")
 
@@ -138,7 +138,7 @@ def test_upgrade_and_rollback_fail_no_request(
 
         # The old operator takes over the new pods, and a restart returns them to its runtime.
         run_helm(ensemble, "rollback", ensemble.cluster.chart.release, previous_revision)
-        assert get_state(ensemble) is None
+        assert get_state(ensemble) == "Outdated"
         subprocess.run(["ensemblectl", "restart", ensemble.name], env=machines.environment(namespace), check=True)
         ensemble.wait("UpToDate")
         assert read_runtime_versions(ensemble) == {OLD}

@@ -40,7 +40,7 @@ def _build_layer(wheel: Path) -> bytes:
         compileall.compile_dir(folder, quiet=1, invalidation_mode=PycInvalidationMode.UNCHECKED_HASH)
         # Whiteouts hide the current release.
         _add_file(layer, f"{_PACKAGES}/.wh.ensemblectl-{version('ensemblectl')}.dist-info", b"")
-        for package in ("ensemble_operator", "ensemble_runtime"):
+        for package in ("ensemble_operator", "ensemble_runtime", "ensemblectl"):
             _add_file(layer, f"{_PACKAGES}/{package}/.wh..wh..opq", b"")
         for path in Path(folder).iterdir():
             layer.add(path, f"{_PACKAGES}/{path.name}")

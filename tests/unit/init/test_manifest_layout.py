@@ -21,9 +21,9 @@ from ensemblectl.init.signature import EnsembleSignature, MemberOverrides
 from ensemblectl.init.tensors import EnsembleTensor
 from ensemblectl.manifest_editor import set_precisions, set_verification, set_weights
 from ensemblectl.push.cluster_manifest import format_documents
-from support.releases import PREVIOUS_RELEASE
+from support.releases import RELEASE_4
 
-STORED = Path(__file__).parents[1] / "stored" / PREVIOUS_RELEASE
+STORED = Path(__file__).parents[1] / "stored" / RELEASE_4
 MODEL = {"uri": "file://./a.onnx", "format": "ONNX"}
 
 

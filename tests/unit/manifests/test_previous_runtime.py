@@ -1,4 +1,4 @@
-"""The previous release's runtime accepts the pods that this operator builds for it. See `api.runtime_releases`."""
+"""The runtimes of earlier releases accept the pods that this operator builds for them. See `api.runtime_releases`."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from ensemble_operator.manifests.transform_profiling import build_transform_prof
 from ensemble_runtime.config import Partition, RuntimeConfig
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
-from support.releases import PREVIOUS_RELEASE, ROOT, extract_release
+from support.releases import PREVIOUS_RELEASE, RELEASE_4, ROOT, extract_release
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
-PREVIOUS = CURRENT_RELEASE - 1
+COMMITS = {4: RELEASE_4, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
 OPERATOR_FIELDS: set[str] = set()
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
@@ -37,9 +37,14 @@ ON_CPU = make_plan([cpu("cpu0")], {("cpu0", member): 8 for member in DIGESTS})
 IMAGES = [{"name": "x", "datatype": "FP32", "shape": [3, 32, 32]}]
 
 
+@pytest.fixture(scope="module", params=COMMITS)
+def release(request: pytest.FixtureRequest) -> int:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return extract_release(PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous"))
+def source(release: int, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return extract_release(COMMITS[release], tmp_path_factory.mktemp("previous"))
 
 
 def run_python(source: Path, *arguments: str, text: str = "") -> subprocess.CompletedProcess[str]:
@@ -48,9 +53,9 @@ def run_python(source: Path, *arguments: str, text: str = "") -> subprocess.Comp
     return subprocess.run(command, input=text, env=environment, capture_output=True, text=True, check=False)
 
 
-def build_every_kind_of_pod() -> Iterator[Body]:
+def build_every_kind_of_pod(release: int) -> Iterator[Body]:
     """Yield pods with every container that the operator adds, each after its ConfigMap."""
-    settings = replace(SETTINGS, runtime_release=PREVIOUS, model_cache_claim="cache", model_cache_mib=100)
+    settings = replace(SETTINGS, runtime_release=release, model_cache_claim="cache", model_cache_mib=100)
     ensemble = make_ensemble(
         models={"one": {"uri": "s3://bucket/one.onnx", "secretName": "store"}, "two": {"uri": "pvc://shared/two.onnx"}},
         verification={"uri": "s3://bucket/samples.npz", "sha256": "d" * 64, "secretName": "store"},
@@ -72,10 +77,10 @@ def build_every_kind_of_pod() -> Iterator[Body]:
 
 
 @pytest.fixture(scope="module")
-def report(source: Path) -> Body:
+def report(release: int, source: Path) -> Body:
     pods = []
     files: Body = {}
-    for body in build_every_kind_of_pod():
+    for body in build_every_kind_of_pod(release):
         if body["kind"] == "ConfigMap":
             files = body["data"]
         elif body["kind"] == "Pod":
@@ -84,7 +89,7 @@ def report(source: Path) -> Body:
             arguments = [command[1:] for command in commands if command[0] == "ensemble-runtime"]
             update = body["metadata"].get("annotations", {}).get(labels.UPDATE)
             pods.append({"commands": arguments, "files": files, "update": update})
-    request = json.dumps({"pods": pods, "transforms": TRANSFORMS})
+    request = json.dumps({"release": release, "pods": pods, "transforms": TRANSFORMS})
     result = run_python(source, str(ROOT / "tests" / "support" / "previous_runtime.py"), text=request)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
@@ -104,11 +109,12 @@ def list_paths(schema: Body, definitions: Body, path: str) -> Iterator[str]:
             yield from list_paths(part, definitions, path)
 
 
-def test_previous_runtime_accepts_every_command_and_document(report: Body) -> None:
-    assert report["commands"] == ["_fetch", "_partition", "_profile", "_profile_transforms", "_serve", "_upload"]
+def test_previous_runtime_accepts_every_command_and_document(release: int, report: Body) -> None:
+    sidecar = ["fetch-updates"] if release > 4 else []
+    assert report["commands"] == ["fetch", *sidecar, "partition", "profile", "profile-transforms", "serve", "upload"]
 
 
-def test_every_new_field_of_the_runtime_is_declared(report: Body) -> None:
+def test_every_new_field_of_the_runtime_is_declared(release: int, report: Body) -> None:
     roots = {RuntimeConfig: "", Update: "update"} | {
         load_options_class(name): "transforms.options" for name in TRANSFORMS
     }
@@ -120,9 +126,9 @@ def test_every_new_field_of_the_runtime_is_declared(report: Body) -> None:
             list_paths(previous, previous.get("$defs", {}), root)
         )
 
-    declared = {*NEWER_FIELDS, *OPERATOR_FIELDS}
+    declared = {field for field, first in NEWER_FIELDS.items() if first > release} | OPERATOR_FIELDS
     children = tuple(f"{field}{separator}" for field in declared for separator in ".=")
-    assert "members.model.trainedWith" in added
+    assert ("members.model.trainedWith" in added) == (release == 4)
     assert {path for path in added - declared if not path.startswith(children)} == set()
 
 
@@ -132,13 +138,13 @@ def read_engine_names(source: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("field", ["pin", "disable"])
-def test_only_new_engines_need_the_current_runtime(source: Path, field: str) -> None:
+def test_only_new_engines_need_the_current_runtime(release: int, source: Path, field: str) -> None:
     known = read_engine_names(source)
     for name in read_engine_names(ROOT):
         spec = make_ensemble(
             models={"one": {"sha256": DIGESTS["one"]}}, says={"one": {"engines": {field: [name]}}}
         ).spec
-        assert bool(list_newer_fields(spec, PREVIOUS)) == (name not in known), name
+        assert bool(list_newer_fields(spec, release)) == (name not in known), name
 
 
 @pytest.mark.parametrize(("interpolation", "is_new"), [("Bicubic", False), ("OpenCVLinear", True)])
@@ -146,7 +152,7 @@ def test_only_the_new_value_of_a_field_needs_the_current_runtime(interpolation: 
     options = {"pixels": "0-1", "resize": [{"input": "x", "interpolation": interpolation}]}
     spec = make_ensemble(inputs=IMAGES, transforms=[{"type": "Photo", "options": options}]).spec
 
-    assert bool(list_newer_fields(spec, PREVIOUS)) == is_new
+    assert bool(list_newer_fields(spec, 4)) == is_new
     assert not list_newer_fields(spec, CURRENT_RELEASE)
 
 
@@ -154,15 +160,14 @@ def test_a_log_needs_the_current_runtime_only_with_transforms() -> None:
     log = {"serving": {"predictionLog": {"uri": "s3://bucket/log"}}}
     photos = {"inputs": IMAGES, "transforms": [{"type": "Photo", "options": {"pixels": "0-1"}}]}
 
-    assert not list_newer_fields(make_ensemble(**log).spec, PREVIOUS)
-    assert not list_newer_fields(make_ensemble(**photos).spec, PREVIOUS)
-    assert list_newer_fields(make_ensemble(**log, **photos).spec, PREVIOUS) == ["serving.predictionLog with transforms"]
+    assert not list_newer_fields(make_ensemble(**log).spec, 4)
+    assert not list_newer_fields(make_ensemble(**photos).spec, 4)
+    assert list_newer_fields(make_ensemble(**log, **photos).spec, 4) == ["serving.predictionLog with transforms"]
 
 
 @pytest.mark.parametrize(("command", "cause"), [("serve", "trainedWith"), ("later-command", "later-command")])
-def test_rejection_by_an_old_pinned_image_has_its_own_reason(
-    source: Path, tmp_path: Path, command: str, cause: str
-) -> None:
+def test_rejection_by_an_old_pinned_image_has_its_own_reason(tmp_path: Path, command: str, cause: str) -> None:
+    source = extract_release(RELEASE_4, tmp_path / "source")
     ensemble = make_ensemble(models={"one": {"trainedWith": ["python==3.12"]}})
     config_map, pod = build_replica_objects(ensemble, UID, 0, ON_CPU, DIGESTS, SETTINGS)
     (tmp_path / "config.json").write_text(config_map["data"]["config.json"])

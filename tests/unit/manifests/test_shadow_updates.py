@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, list_newer_fields
+from ensemble_operator.api.runtime_releases import UNRECORDED_RELEASE, list_newer_fields
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_runtime.config import Listen
 from ensemble_runtime.config.updates import check_in_place
@@ -23,7 +23,7 @@ def make_stack(*, shadow: bool) -> InferenceEnsemble:
 
 
 def test_shadow_needs_the_current_runtime_only_in_a_stack() -> None:
-    previous = CURRENT_RELEASE - 1
+    previous = UNRECORDED_RELEASE
 
     assert list_newer_fields(make_stack(shadow=True).spec, previous) == ["members.shadow with inputs.stack"]
     assert not list_newer_fields(make_stack(shadow=False).spec, previous)

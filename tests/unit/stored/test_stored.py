@@ -156,3 +156,20 @@ def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
     document = ModelProfile.model_validate_json(json.dumps(body | {"metadata": {"name": body["metadata"]["name"]}}))
     assert document.spec.row_bytes == 16
     assert parse_model_profiles([document]).get(digest, "A100", "FP32") == expected
+
+
+def test_upgrade_changes_no_hash_of_a_pushed_manifest() -> None:
+    folder = Path(__file__).parent / "5f9acb54"
+    spec = load_manifest((folder / "pushed/s3.yaml").read_text(), folder="/models").ensemble.spec
+    hashes = json.loads((folder / "hashes.json").read_text())["pushed/s3.yaml"]
+    digests = {member.name: member.model.sha256 for member in spec.members}
+    assert hash_pod_revision(spec, digests) == hashes["revision"]
+    assert hash_spec_revision(spec, digests) == hashes["edition"]
+    assert hash_desired_spec(spec) == hashes["asked"]
+
+
+def test_stored_revision_keeps_its_runtime() -> None:
+    record = parse_spec_revision(json.loads((Path(__file__).parent / "5f9acb54/edition.json").read_text()), "uid-1")
+
+    assert record.runtime.release == 5
+    assert record.runtime.images["onnx"] == "localhost/ensemble-runtime:0.5.0-onnx"

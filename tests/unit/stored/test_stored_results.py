@@ -21,6 +21,7 @@ from ensemble_runtime.backends.onnx.quantization import quantize_graph
 from ensemble_runtime.config.calibration import Calibration
 
 RESULTS = sorted(Path(__file__).parent.glob("*/results"))
+CALIBRATIONS = [folder for folder in RESULTS if (folder / "int8.yaml").exists()]
 PROFILES = Path(__file__).parent / "a490328a" / "results" / "profiles.yaml"
 """Fixed profiles of the two models, which are the same in each release's folder."""
 WRITTEN_AT = 1_790_000_000
@@ -74,6 +75,7 @@ def test_prediction_log_gives_the_same_evaluation(folder: Path) -> None:
         assert now["metrics"] == pytest.approx(before["metrics"])
 
 
+@pytest.mark.parametrize("folder", CALIBRATIONS, ids=lambda path: path.parent.name, indirect=True)
 def test_calibration_gives_the_same_int8_model(folder: Path) -> None:
     (member,) = load_manifest((folder / "int8.yaml").read_text(), folder=str(folder)).ensemble.spec.members
     model = onnx.load(folder / "wide.onnx")

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from ensemble_operator import planner
-from support.surface import PLANNER, import_promise, surface
+from ensemble_runtime import errors
+from support.surface import PLANNER, SNAPSHOTS, import_promise, list_promises, surface
 
-SNAPSHOTS = sorted(Path(__file__).parent.glob("*.tsv"))
 LOWER, UPPER = ("minimum", "exclusiveMinimum", "minItems"), ("maximum", "exclusiveMaximum", "maxLength", "maxItems")
 
 
@@ -69,6 +69,17 @@ def test_released_surface_is_not_removed_or_narrowed(snapshot: Path) -> None:
 )
 def test_import_by_name_reports_what_is_gone(kind: str, name: str) -> None:
     assert import_promise(kind, f"{PLANNER}.{name}") is None
+
+
+@pytest.mark.lengthy
+def test_new_name_is_public_only_if_it_is_exported(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"HELPER": 1, "EXPORTED": 2, "__all__": ["EXPORTED"]}.items():
+        monkeypatch.setattr(errors, name, value, raising=False)
+
+    names = {name.removeprefix("ensemble_runtime.errors.") for _, name, _ in list_promises()}
+
+    assert {"EXPORTED", "EnsembleError", "ensemblectl.Ensemble.predict"} <= names
+    assert "HELPER" not in names
 
 
 def test_only_the_exports_of_the_planner_enter_a_new_snapshot() -> None:
