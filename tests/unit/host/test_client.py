@@ -12,7 +12,7 @@ from types import NoneType
 import pytest
 
 from ensemble_runtime.commands.model_files import FetchRequest
-from ensemble_runtime.commands.table import BUILT_IN_COMMANDS, DEVICES, FETCH, SERVE
+from ensemble_runtime.commands.table import BUILT_IN_COMMANDS, DEVICES, FETCH, PLUGIN_COMMANDS, SERVE
 from ensemble_runtime.config import Member, ModelSource, Schema
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 
@@ -47,7 +47,8 @@ def test_crash_is_reported_with_member_names(tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_each_handler_accepts_its_request_and_options() -> None:
-    for command in BUILT_IN_COMMANDS.values():
+    toolkit = [name for name in PLUGIN_COMMANDS.list_names() if " " not in name]  # integrations need their libraries
+    for command in (*BUILT_IN_COMMANDS.values(), *map(PLUGIN_COMMANDS.load, toolkit)):
         request = [] if command.request is NoneType else [None]
         keywords = [option.keyword for option in command.options] + ["emit"] * command.emits
         inspect.signature(pkgutil.resolve_name(command.handler)).bind(*request, **dict.fromkeys(keywords))
