@@ -316,7 +316,8 @@ def _load_released_names(module: str) -> dict[str, Any]:
 
 
 def _import_target(path: str) -> Any:
-    return pkgutil.resolve_name(f"ensemble_operator.{path}")
+    package = "ensemblectl" if path.startswith("reports.") else "ensemble_operator"
+    return pkgutil.resolve_name(f"{package}.{path}")
 
 
 def _accept_released_parameters(function: Callable[..., Any], new_names: Mapping[str, str]) -> Callable[..., Any]:

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 
 import onnx
@@ -141,7 +142,7 @@ def test_doctor_verifies_the_gpu_engines_over_the_stubs(
 
 
 def test_macos_is_not_supported(ensemblectl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    import ensemblectl.cli.commands.doctor  # libraries read the platform when they are imported
+    import_module("ensemblectl.cli.commands.doctor")  # libraries read the platform when they are imported
 
     monkeypatch.setattr(sys, "platform", "darwin")
     done = ensemblectl("doctor")
