@@ -67,7 +67,13 @@ test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extend
 	$(BIN)/python tests/support/downloads.py system
 	$(ENCLOSED) $(BIN)/pytest $(TESTS) --numprocesses 3 --durations 10 -m "($(SYSTEM)) and not ($(SCHEDULED))"
 
-test-all: test test-integration test-compatibility test-system ## Run all that CI runs
+.PHONY: test-pooled
+test-pooled: typecheck announce ## Run the integration and system tests together, so that some compute while others wait
+	$(BIN)/python tests/support/downloads.py system
+	$(ENCLOSED) $(BIN)/pytest $(TESTS) --numprocesses 4 --durations 10 \
+		-m "(integration or lengthy or $(SYSTEM)) and not ($(SCHEDULED))"
+
+test-all: test test-compatibility test-pooled ## Run all that CI runs
 
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import importlib.util
 import os
+import re
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -15,7 +16,9 @@ from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
 from ensemblectl.cli.output import show_messages_on_stderr
+from support.file_times import FileTimes
 from support.tiers import MARKED_FOLDERS
+from support.warm_start.client import WarmStarter
 
 # Examples have no deadline, because timings belong in benchmarks. CI draws the same examples in every run.
 EXAMPLES = int(os.environ.get("ENSEMBLES_EXAMPLES", "100"))
@@ -28,6 +31,7 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 # The threads of OpenBLAS spin too, for 2 to the power of this many cycles, after the import and after each call.
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 
+STARTER = WarmStarter()
 TESTS = Path(__file__).parent
 SERIAL_GROUPS = (
     "tests/smoke/",
@@ -39,6 +43,8 @@ SERIAL_GROUPS = (
     "tests/integration/span/",
 )
 """Folders whose tests share expensive fixtures, such as a cluster or exported models, and so run in one process."""
+INSTALLATION_TESTS = re.compile(r"tests/cluster/test_(chart_|cluster_commands|image_layers|release|\w+_upgrades)")
+"""These get a second control plane, because one worker would need longer for all than the others need for the rest."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -50,9 +56,27 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(folder)
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Collect garbage less often: collection imports millions of objects with torch and transformers."""
     gc.set_threshold(50_000)
+    if config.option.durations:
+        config.pluginmanager.register(FileTimes())
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Choose how the test starts the project's programs; see `support.warm_start`."""
+    is_scheduled = item.get_closest_marker("slow") or item.get_closest_marker("hub")
+    needs_gpu = item.path.is_relative_to(TESTS / "gpu")
+    if is_scheduled or needs_gpu or "new_interpreters" in getattr(item, "fixturenames", ()):
+        STARTER.disable()
+    else:
+        STARTER.enable()
+
+
+@pytest.fixture
+def new_interpreters() -> None:
+    """Start every program in a new interpreter, for a test of its imports, its memory or its process tree."""
 
 
 def pytest_sessionstart() -> None:
@@ -88,6 +112,8 @@ class SerialGroupScheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         file = nodeid.split("::", 1)[0]
+        if INSTALLATION_TESTS.match(file):
+            return INSTALLATION_TESTS.pattern
         return next((group for group in SERIAL_GROUPS if file.startswith(group)), file)
 
 

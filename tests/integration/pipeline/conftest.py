@@ -156,7 +156,8 @@ def _living(process: psutil.Process) -> bool:
 def fork_server() -> Any:
     """Return a fork server that has imported the pipeline but not the tests or torch."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["uvloop", "pytest", "ensemble_runtime.supervise.supervisor"])
+    runtime = ["supervise.supervisor", "dispatch.stage.pipeline", "backends.onnx.model"]
+    context.set_forkserver_preload(["uvloop", "pytest", *(f"ensemble_runtime.{module}" for module in runtime)])
     return context
 
 

@@ -7,8 +7,10 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 PATIENCE_SECONDS = 120.0  # a start takes 4 s on an idle machine
@@ -44,9 +46,20 @@ class Program:
         assert self._process is None, f"{self.name} is running"
         # The kernel ends it with the thread that started it, whatever becomes of the tests.
         leash = ["setpriv", "--pdeathsig", "KILL", "--"] if shutil.which("setpriv") else []
+        preexec_fn = None
+        if self._command[0] == sys.executable:  # `warm_start` can fork it, but not behind setpriv
+            from ensemble_runtime.util.process import die_with_parent
+
+            leash = []
+            preexec_fn = partial(die_with_parent, os.getpid())
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [*leash, *self._command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self._env
+                [*leash, *self._command],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=self._env,
+                preexec_fn=preexec_fn,
             )
 
     def kill(self, how: signal.Signals = signal.SIGKILL) -> None:

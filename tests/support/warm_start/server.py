@@ -1,0 +1,155 @@
+"""A fork server: `python -m support.warm_start.server NAME SOCKET`."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import pickle
+import runpy
+import signal
+import socket
+import sys
+import threading
+import traceback
+from importlib import import_module
+from pathlib import Path
+from typing import NoReturn
+
+from support.warm_start.client import Launch, WarmStarter
+
+_RUNTIME = (
+    "ensemble_runtime.commands.table",
+    "ensemble_runtime.handlers",
+    "ensemble_runtime.gateway.server",
+    "ensemble_runtime.profiling.profiler",
+    "ensemble_runtime.backends.onnx.model",
+    "numpy.random",
+)
+_COMMANDS = ("evaluate", "optimize", "plan", "predict", "score", "up", "verify")
+MODULES = {
+    "runtime": _RUNTIME,
+    "operator": ("ensemble_operator.controller.main",),
+    "toolkit": (
+        *_RUNTIME,
+        *(f"ensemblectl.cli.commands.{command}" for command in _COMMANDS),
+        *("ensemblectl.cli.main", "ensemblectl.init.generate", "ensemblectl.describe.models"),
+        *("ensemblectl.verify.references.check", "lightgbm", "onnx", "scipy.optimize", "sklearn.ensemble", "xgboost"),
+    ),
+}
+
+
+def serve(control: socket.socket) -> NoReturn:
+    """Fork a program for each request, and respond with its pid once the client has adopted it."""
+    inherited_sigint = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    while True:
+        message, streams, _, _ = socket.recv_fds(control, 2**20, 3)
+        if not message:
+            os._exit(0)
+        ours, theirs = socket.socketpair()
+        if os.fork() == 0:
+            if os.fork() != 0:
+                os._exit(0)
+            control.close()
+            ours.close()
+            signal.signal(signal.SIGINT, inherited_sigint)
+            run_program(pickle.loads(message), streams, theirs)
+        theirs.close()
+        for stream in streams:
+            os.close(stream)
+        os.wait()
+        with ours:
+            control.send(ours.recv(16))
+
+
+def run_program(launch: Launch, streams: list[int], started: socket.socket) -> NoReturn:
+    if launch.has_own_session:
+        os.setsid()
+    elif launch.process_group >= 0:
+        os.setpgid(0, launch.process_group)
+    signal.pthread_sigmask(signal.SIG_SETMASK, launch.blocked_signals)
+    with started:
+        started.send(b"%d" % os.getpid())
+    if launch.preexec_fn is not None:
+        launch.preexec_fn()
+    _adopt_environment(launch)
+    if launch.module == "ensemblectl":
+        _fork_server_for_hosts(streams)
+    _adopt_streams(streams)
+    sys.argv = [launch.module, *launch.arguments]
+
+    code = _run_module(launch.module)
+    try:
+        threading._shutdown()
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)
+
+
+def _adopt_environment(launch: Launch) -> None:
+    from ensemble_runtime.commands.base import CACHE
+
+    os.chdir(launch.directory)
+    os.environ.clear()
+    os.environ.update(launch.environment, OPENBLAS_NUM_THREADS="1")
+    # This default is read from the environment on import.
+    CACHE.settings["default"] = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "ensembles", "models")
+
+
+def _adopt_streams(streams: list[int]) -> None:
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    # The old objects remember whether their files were seekable.
+    sys.stdin = os.fdopen(0, errors=sys.stdin.errors, closefd=False)
+    sys.stdout = os.fdopen(1, "w", buffering=1, errors=sys.stdout.errors, closefd=False)
+    sys.stderr = os.fdopen(2, "w", buffering=1, errors=sys.stderr.errors, closefd=False)
+
+
+def _fork_server_for_hosts(streams: list[int]) -> None:
+    """Give a command its own fork server, because a process can adopt only its descendants."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    if os.fork() == 0:
+        ours.close()
+        for stream in streams:
+            os.close(stream)
+        serve(theirs)
+    theirs.close()
+    starter = WarmStarter()
+    starter.sockets["toolkit"] = ours
+    starter.enable()
+
+
+def _run_module(module: str) -> int:
+    try:
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+    except SystemExit as request:
+        if isinstance(request.code, int | None):
+            return request.code or 0
+        print(request.code, file=sys.stderr)
+        return 1
+    except BaseException:
+        traceback.print_exc()
+        return 1
+    return 0
+
+
+def main(name: str, descriptor: str) -> None:
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    del sys.path[0]  # the folder of the tests
+    gc.disable()
+    for module in MODULES[name]:
+        import_module(module)
+    import_module("ensemble_runtime.config.base").build_deferred_schemas()
+    gc.freeze()
+    gc.enable()
+
+    control = socket.socket(fileno=int(descriptor))
+    control.send(b"ready")
+    serve(control)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
