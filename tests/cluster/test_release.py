@@ -65,8 +65,8 @@ def test_wheel_contains_every_source_file(dist: Path) -> None:
     sources = {
         str(file.relative_to(ROOT / folder))
         for folder in ("operator", "runtime")
-        for file in (ROOT / folder / f"ensemble_{folder}").rglob("*")
-        if file.is_file() and "__pycache__" not in file.parts
+        for file in (ROOT / folder).glob("ensemble*/**/*")
+        if file.is_file() and "__pycache__" not in file.parts and file.parent.suffix != ".egg-info"
     }
     with zipfile.ZipFile(next(dist.glob("*.whl"))) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == sources

@@ -66,7 +66,7 @@ def start_subcommand(
     interpreter = Interpreter(python or _default_python or Path(sys.executable), dict(os.environ), Path.cwd())
     document = [] if request is None else ["/dev/stdin"]
     # The request may hold the user's rows. A file in memory cannot be left behind.
-    with HOSTS.keep_alive(), os.fdopen(os.memfd_create("request"), "w") as stdin:
+    with os.fdopen(os.memfd_create("request"), "w") as stdin:
         json.dump(_dump_request(request), stdin)
         stdin.flush()
         fork_request = ForkRequest(
@@ -79,6 +79,7 @@ def start_subcommand(
             yield process
         finally:
             process.stop(stop_seconds)
+            HOSTS.release(process)
 
 
 def _dump_request(request: Schema | None) -> object:

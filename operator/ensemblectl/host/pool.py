@@ -14,7 +14,7 @@ from ensemblectl.host.protocol import ForkRequest
 
 
 class HostPool:
-    """Starts hosts on demand, and stops them when the last `keep_alive` block ends. It is thread-safe."""
+    """Starts hosts on demand, and stops the idle ones unless a `keep_alive` block is open. It is thread-safe."""
 
     def __init__(self) -> None:
         self.forget_hosts()
@@ -23,22 +23,22 @@ class HostPool:
         """Start over, as a forked process must: the hosts belong to its parent."""
         self._lock = threading.RLock()  # the garbage collector may close an ensemble while the lock is held
         self._hosts: list[Host] = []
-        self._users: set[object] = set()
+        self._blocks: set[object] = set()
+        self._running: dict[HostedProcess, Host] = {}
         self._needs_sklearn = False
 
     @contextmanager
     def keep_alive(self) -> Iterator[None]:
         """Let all subcommands within the block share their imports."""
-        user = object()
+        block = object()
         with self._lock:
-            self._users.add(user)
+            self._blocks.add(block)
         try:
             yield
         finally:
             with self._lock:
-                self._users.discard(user)
-                if not self._users:
-                    self._close_hosts()
+                self._blocks.discard(block)
+                self._close_idle_hosts()
 
     def expect_libraries(self, libraries: Libraries) -> None:
         """Announce the needs of a later subcommand, so that no earlier one makes the host unsuitable for it."""
@@ -47,8 +47,8 @@ class HostPool:
     def fork(
         self, interpreter: Interpreter, needed: Libraries, request: ForkRequest, streams: Sequence[int]
     ) -> HostedProcess:
-        """Start a process in a suitable host; see `Host.fork`. Call this within `keep_alive`."""
-        with self._lock:
+        """Start a process in a suitable host, which lives at least until `release`; see `Host.fork`."""
+        with self._lock, self.keep_alive():
             host = self._find_host(interpreter, needed)
             if host is None:
                 host = Host(interpreter)
@@ -56,7 +56,15 @@ class HostPool:
             if self._needs_sklearn and not host.libraries.hidden:
                 needed = replace(needed, needs_sklearn=True)
             host.libraries = host.libraries.merge(needed)
-            return host.fork(replace(request, modules=needed.modules, hidden=host.libraries.hidden), streams)
+            process = host.fork(replace(request, modules=needed.modules, hidden=host.libraries.hidden), streams)
+            self._running[process] = host
+            return process
+
+    def release(self, process: HostedProcess) -> None:
+        """Record that a process no longer needs its host."""
+        with self._lock:
+            self._running.pop(process, None)
+            self._close_idle_hosts()
 
     def _find_host(self, interpreter: Interpreter, needed: Libraries) -> Host | None:
         for host in self._hosts:
@@ -64,10 +72,14 @@ class HostPool:
                 return host
         return None
 
-    def _close_hosts(self) -> None:
+    def _close_idle_hosts(self) -> None:
+        if self._blocks:
+            return
         self._needs_sklearn = False
-        while self._hosts:
-            self._hosts.pop().close()
+        idle = set(self._hosts) - set(self._running.values())
+        self._hosts = [host for host in self._hosts if host not in idle]
+        for host in idle:
+            host.close()
 
 
 HOSTS = HostPool()

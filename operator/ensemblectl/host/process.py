@@ -8,8 +8,9 @@ import signal
 import socket
 import subprocess
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -46,9 +47,20 @@ class Host:
         self._log = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # The host dies with the thread that starts it, and the caller's thread may be short-lived.
-        self._parent_thread = ThreadPoolExecutor(1, "ensemblectl-host")
+        # A daemon thread also outlives the exit handlers, which may stop a server through the host.
+        self._closed = threading.Event()
+        started: Future[subprocess.Popen[bytes]] = Future()
         with theirs:
-            self._process = self._parent_thread.submit(self._spawn, theirs).result()
+            threading.Thread(target=self._run_parent, args=(theirs, started), daemon=True).start()
+            self._process = started.result()
+
+    def _run_parent(self, control: socket.socket, started: Future[subprocess.Popen[bytes]]) -> None:
+        try:
+            started.set_result(self._spawn(control))
+        except Exception as error:  # the caller's thread raises it
+            started.set_exception(error)
+        else:
+            self._closed.wait()
 
     def _spawn(self, control: socket.socket) -> subprocess.Popen[bytes]:
         signal.pthread_sigmask(signal.SIG_BLOCK, GROUP_SIGNALS)  # the host inherits the mask of this thread
@@ -88,7 +100,7 @@ class Host:
         self._process.wait()
         self._control.close()
         self._log.close()
-        self._parent_thread.shutdown(wait=False)
+        self._closed.set()
 
 
 class HostedProcess:

@@ -91,6 +91,15 @@ def test_abandoned_subcommand_is_killed_although_it_ignores_sigterm() -> None:
         assert is_running(host)
 
 
+def test_idle_host_stops_although_another_one_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(run_runtime_command(ACT, None, "hang")) as results:
+        _, busy = next(results)
+        monkeypatch.setenv("OMP_NUM_THREADS", "7")
+
+        assert not is_running(find_host())
+        assert is_running(busy)
+
+
 def test_killed_host_fails_its_subcommand_and_is_replaced() -> None:
     with HOSTS.keep_alive():
         results = run_runtime_command(ACT, None, "hang")

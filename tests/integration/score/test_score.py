@@ -332,6 +332,7 @@ def assert_ended(processes: set[psutil.Process]) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("new_interpreters")
 def test_cascade_applies_and_collected_ensemble_leaves_no_process(manifest: Path, tmp_path: Path) -> None:
     cascade = {"agreement": 0.9, "stages": [["m0"], ["m1"]], "thresholds": [0.8]}
     cascade["underLoad"] = {"agreement": 0.6, "thresholds": [0.01]}

@@ -87,7 +87,7 @@ def test_bag_is_imported_and_verified_by_the_integration(tmp_path: Path) -> None
 
 def test_example_imports_only_the_stable_modules() -> None:
     for file in EXAMPLE.glob("*.py"):
-        imported = re.findall(r"^\s*(?:from|import) (ensemble_\S+)", file.read_text(), re.MULTILINE)
+        imported = re.findall(r"^\s*(?:from|import) (ensemble(?:_|ctl)\S*)", file.read_text(), re.MULTILINE)
         assert imported and set(imported) <= {"ensemble_runtime.plugins", "ensemblectl.plugins"}
 
 

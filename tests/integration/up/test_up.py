@@ -182,6 +182,7 @@ def up(environment: dict[str, str]) -> Up:
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
+@pytest.mark.usefixtures("new_interpreters")
 def test_signal_stops_server_and_all_child_processes(up: Up, manifest: Path, number: int, code: int) -> None:
     with up(manifest) as served:
         assert len(served.children) >= 4  # supervisor, gateway, combiner, prediction
@@ -192,6 +193,7 @@ def test_signal_stops_server_and_all_child_processes(up: Up, manifest: Path, num
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("new_interpreters")
 def test_runtime_stops_when_cli_is_killed(up: Up, manifest: Path) -> None:
     with up(manifest) as served:
         assert served.send_signal_and_wait(signal.SIGKILL) == -signal.SIGKILL

@@ -72,6 +72,8 @@ def run_program(launch: Launch, streams: list[int], started: socket.socket) -> N
         started.send(b"%d" % os.getpid())
     if launch.preexec_fn is not None:
         launch.preexec_fn()
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # a new interpreter would install this handler
+        signal.signal(signal.SIGINT, signal.default_int_handler)
     _adopt_environment(launch)
     if launch.module == "ensemblectl":
         _fork_server_for_hosts(streams)
