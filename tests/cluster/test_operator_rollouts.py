@@ -121,6 +121,7 @@ def test_without_capacity_old_pods_stop_first_and_return_on_failure(space: Space
     assert uids(space, "digits").keys() == before.keys()
 
 
+@pytest.mark.slow
 def test_recreate_and_on_delete_also_roll_back(space: Space, operator: Operator) -> None:
     space.apply("again", **ONE, rollout={"strategy": "Recreate", **BRIEF})
     space.apply("waits", **ONE, rollout={"strategy": "OnDelete", **BRIEF})

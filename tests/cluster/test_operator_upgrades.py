@@ -105,6 +105,7 @@ def wait_for_ready_pods(space: Space, name: str, count: int) -> set[str]:
     return space.list_pod_uids(name)
 
 
+@pytest.mark.slow
 def test_upgrade_and_downgrade_restart_no_pod(space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch) -> None:
     previous = sources(BEFORE_AUTOSCALING)
     with running(space, previous, previous / "crds", monkeypatch):
@@ -142,7 +143,7 @@ def test_upgrade_and_downgrade_restart_no_pod(space: Space, sources: Sources, mo
     [
         "5f9acb54",
         pytest.param("a490328a", marks=pytest.mark.slow),
-        "d3649ced",
+        pytest.param("d3649ced", marks=pytest.mark.slow),
         pytest.param("7f0b1a2", marks=pytest.mark.slow),
         pytest.param("5d52c7f", marks=pytest.mark.slow),
     ],

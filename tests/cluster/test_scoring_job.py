@@ -50,6 +50,7 @@ def start(space: Space, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     space.plane.kubectl("delete", "job", "--all", namespace=space.namespace)
 
 
+@pytest.mark.slow
 def test_job_waits_for_free_gpus_survives_eviction_and_stops_on_bad_data(
     space: Space, kwok: Kwok, start: Start
 ) -> None:

@@ -48,6 +48,7 @@ SLOW: Providers = {
     "nnunet": provide_nnunet,
     "ultralytics-environment": provide_python,
     "ultralytics": provide_exports,
+    "distilbert": provide_distilbert,
     "ray": third_party.provide_ray,
     "gcsfs": third_party.provide_gcsfs,
     "spark": third_party.provide_spark,

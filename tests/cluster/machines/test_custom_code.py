@@ -24,6 +24,7 @@ class Constant:
 """
 
 
+@pytest.mark.slow
 def test_python_member_is_profiled_and_served_once_allowed(
     machines: Machines, cluster: Cluster, served: Callable[..., Served]
 ) -> None:

@@ -64,6 +64,7 @@ def test_killed_node_fails_only_requests_routed_to_it(machines: Machines, pair: 
     assert other["metadata"]["uid"] in {p["metadata"]["uid"] for p in pair.pods()}
 
 
+@pytest.mark.slow
 def test_cordoned_node_keeps_its_replica_and_new_node_gets_next(machines: Machines, pair: Served) -> None:
     """The waiting replica takes the new node, so no spare is left to replace the one on the cordoned node."""
     plane, before = machines.plane, pair.containers()

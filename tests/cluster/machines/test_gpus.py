@@ -166,6 +166,7 @@ def test_plugin_or_kubelet_restart_moves_no_pod(machines: Machines, served: Make
     assert {pod["metadata"]["uid"] for ensemble in (one, other) for pod in ensemble.pods()} == pods
 
 
+@pytest.mark.slow
 def test_a_pod_sees_the_gpu_that_it_claimed(machines: Machines, served: Make) -> None:
     """The pod claims a GPU by UUID, and the DRA driver injects it through CDI."""
     node = machines.add(claims=True)
@@ -235,6 +236,7 @@ def seen_by_a_claim(machines: Machines, namespace: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_preempted_ensemble_reports_it_and_recovers(machines: Machines, served: Make) -> None:
     assert len(machines.nodes[NODE].place.gpus) == 2
     first = on_gpus(served, "first", replicas=2)

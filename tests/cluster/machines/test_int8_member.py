@@ -19,6 +19,7 @@ from support.testbed.served import Served
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.mark.slow
 def test_int8_member_is_profiled_and_served(machines: Machines, served: Callable[..., Served]) -> None:
     classifier = CLASSIFIERS[0]
     graph = onnx.load_from_string(classifier.content)  # repeating the columns makes the layer wide enough to quantize

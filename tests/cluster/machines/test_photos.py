@@ -38,6 +38,7 @@ def build_mean_color_model() -> bytes:
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8).SerializeToString()
 
 
+@pytest.mark.slow
 def test_photos_of_any_size_are_served(machines: Machines, cluster: Cluster, served: Callable[..., Served]) -> None:
     photos = served("photos", 1, devices={"kinds": ["CPU"], "max": 1})
     content = build_mean_color_model()

@@ -78,6 +78,7 @@ def test_tls_ensemble_serves_clients_with_api_key(
     assert (status(), status(Authorization="Bearer correct-horse")) == (401, 200)
 
 
+@pytest.mark.slow
 def test_fused_members_run_in_one_process(machines: Machines, served: Callable[..., Served]) -> None:
     folds = served("folds", 3)
     folds.profiles(further=1e-5)
@@ -99,6 +100,7 @@ def test_members_come_from_a_volume(machines: Machines, served: Callable[..., Se
         assert digits.right(ROWS, digits.predict(ROWS))
 
 
+@pytest.mark.slow
 def test_the_operator_is_upgraded_while_an_ensemble_serves(cluster: Cluster, serving: Served) -> None:
     before = serving.containers()
     with serving.load() as load:
@@ -111,6 +113,7 @@ def test_the_operator_is_upgraded_while_an_ensemble_serves(cluster: Cluster, ser
     assert serving.containers() == before
 
 
+@pytest.mark.slow
 def test_an_operator_of_one_namespace_serves(cluster: Cluster, serving: Served, room: str) -> None:
     """Ensembles in all namespaces keep serving while the cluster-wide operator is stopped."""
     node = cluster.plane.admin.items("/api/v1/nodes")[-1]["metadata"]["name"]

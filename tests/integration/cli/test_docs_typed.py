@@ -237,7 +237,7 @@ def find_output(printed: dict[str, str], fragment: str) -> str:
     return output
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_first_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(FIRST_TUTORIAL)
     outputs = {output["name"]: output["data"] for output in json.loads(find_output(printed, "curl"))["outputs"]}
@@ -249,7 +249,7 @@ def test_first_tutorial(empty_terminal: Terminal) -> None:
     assert "<svg" in (empty_terminal.folder / "evaluation.html").read_text()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(BLEND_TUTORIAL)
     assert float(find_output(printed, "expected.npy")) < 1e-6

@@ -100,7 +100,7 @@ def check_reports_show_fusion(manifest: Path, known: PlanningInput) -> None:
     assert "time per fused member" in shown.getvalue()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_added_batch_size_gets_a_fusion_cost(manifest: Path) -> None:
     """The size may come from another ensemble's profile, or from an interrupted measurement."""
     prepare_planning(manifest, [])

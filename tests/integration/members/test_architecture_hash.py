@@ -56,7 +56,7 @@ for fold in sys.argv[1:]:
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_hash_is_stable_across_processes_and_scripts(tmp_path: Path) -> None:
     """torch numbers classes, keeps final attributes in a set, and records source lines and cuDNN flags.
 

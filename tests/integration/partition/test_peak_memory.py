@@ -86,7 +86,7 @@ def private(process: psutil.Process) -> int:
     return found
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_cell_stays_within_profiled_memory(
     recurrent_models: ModuleType, two_devices: tuple[Device, Device], tmp_path: Path
 ) -> None:

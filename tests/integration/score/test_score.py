@@ -360,7 +360,7 @@ def test_cheap_members_get_large_batches_and_closing_rejects_calls(manifest: Pat
         ensemble.predict(ROWS[:1])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_rerun_after_kill_has_every_row_once(manifest: Path, tmp_path: Path) -> None:
     rows = np.tile(ROWS, (300, 1))
     pq.write_table(pa.table(dict(zip(COLUMNS, rows.T, strict=True))), tmp_path / "rows.parquet", row_group_size=10_000)

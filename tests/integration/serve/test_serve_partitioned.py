@@ -120,7 +120,7 @@ def test_partitioned_member_outputs_are_converted_for_combination(serve: Serve, 
     np.testing.assert_allclose(serve(config).infer(x), expected, rtol=1e-5)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_hung_second_process_restarts_cell_with_same_file(serve: Serve, stack: Path) -> None:
     server = serve(on_two_cores(stack, SECOND_ONLY) | {"serving": {"memberTimeoutMs": 1000}})
     original = stack.read_bytes()

@@ -101,7 +101,7 @@ def test_slow_minimum_memory_schedule_is_retried_with_tighter_target(
     assert len(predictions) <= 1 + planning.MAX_REPLANS
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_replan_succeeds_when_latency_limit_is_missed(
     small_stack: Graph, two_cores: Devices, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -38,8 +38,9 @@ def predict_with_transformers(folder: Path) -> np.ndarray:
 @pytest.mark.extended
 @pytest.mark.readme("docs/tutorials/hugging-face.md")
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("engine", [OPENVINO, pytest.param("onnx.cpu.attention", marks=pytest.mark.slow)])
 def test_served_probabilities_match_transformers(
-    export: Callable[..., str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    engine: str, export: Callable[..., str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     published = provide_distilbert()
@@ -54,8 +55,7 @@ def test_served_probabilities_match_transformers(
     assert np.any((expected > 0.05) & (expected < 0.95))
     request = {"inputs": [{"name": "text", "datatype": "BYTES", "shape": [len(TEXTS), 1], "data": TEXTS}]}
 
-    for engine in (OPENVINO, "onnx.cpu.attention"):  # the winner depends on the CPU
-        with serve(ENSEMBLECTL, pin_plan(manifest, batch_size=8, engine=engine)) as url:
-            (output,) = read_json(f"{url}/v2/models/reviews/infer", request)["outputs"]
-            assert_engine_serves(url, "reviews", engine)
-        np.testing.assert_allclose(np.reshape(output["data"], output["shape"]), expected, rtol=0, atol=1e-4)
+    with serve(ENSEMBLECTL, pin_plan(manifest, batch_size=8, engine=engine)) as url:
+        (output,) = read_json(f"{url}/v2/models/reviews/infer", request)["outputs"]
+        assert_engine_serves(url, "reviews", engine)
+    np.testing.assert_allclose(np.reshape(output["data"], output["shape"]), expected, rtol=0, atol=1e-4)

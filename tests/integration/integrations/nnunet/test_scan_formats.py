@@ -17,7 +17,7 @@ from support.nnunet.volumes import draw_scan
 pytestmark = pytest.mark.timeout(1800)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_each_format_is_read_and_written_as_by_nnunet() -> None:
     run_checks(Path(__file__).with_name("check_formats.py"))
 
