@@ -300,8 +300,14 @@ def test_exempt_commands_appear_in_docs() -> None:
     assert all(any(command.startswith(prefix) for command in commands) for prefix in TYPED_ELSEWHERE)
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("page", sorted({command.page for command in MINE}))
+SLOW_PAGES = {"docs/how-to/cascades.md", "docs/how-to/evaluate.md", "docs/how-to/text.md"}
+PAGE_CASES = [
+    pytest.param(page, marks=pytest.mark.slow if page in SLOW_PAGES else pytest.mark.extended)
+    for page in sorted({command.page for command in MINE})
+]
+
+
+@pytest.mark.parametrize("page", PAGE_CASES)
 def test_page_commands_run_in_order(page: str, terminal: Terminal) -> None:
     if page == "docs/design/partitioning.md" and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("a partition needs two cores")

@@ -58,7 +58,7 @@ def serve_manifest(text: str) -> Iterator[str]:
         server.wait(60)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_blend_reads_csv_by_column_name(tmp_path: Path) -> None:
     orders = {
