@@ -17,6 +17,7 @@ from pydantic import TypeAdapter
 from ensemble_runtime.commands.base import Command, Request, Result
 from ensemble_runtime.config import Schema
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.memory_files import create_memory_file
 from ensemble_runtime.util.process import crash_hint, describe_exit
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.host.preloading import find_libraries
@@ -66,7 +67,7 @@ def start_subcommand(
     interpreter = Interpreter(python or _default_python or Path(sys.executable), dict(os.environ), Path.cwd())
     document = [] if request is None else ["/dev/stdin"]
     # The request may hold the user's rows. A file in memory cannot be left behind.
-    with os.fdopen(os.memfd_create("request"), "w") as stdin:
+    with os.fdopen(create_memory_file("request"), "w") as stdin:
         json.dump(_dump_request(request), stdin)
         stdin.flush()
         fork_request = ForkRequest(

@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from ensemble_runtime.util.memory_files import create_memory_file
+
 CERTIFICATES_VARIABLE = "ENSEMBLES_CA_CERTIFICATES"
 """The private authorities, in PEM."""
 BUNDLE_VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE", "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH")
@@ -24,7 +26,7 @@ def trust_private_authorities() -> None:
     bundles = {ssl.get_default_verify_paths().cafile, *map(os.environ.get, BUNDLE_VARIABLES)}
     trusted = [Path(bundle).read_bytes() for bundle in bundles if bundle and Path(bundle).is_file()]
     # The file is in memory, because a sidecar has no writable directory that the models' container cannot write too.
-    descriptor = os.memfd_create("ca-bundle")
+    descriptor = create_memory_file("ca-bundle")
     with os.fdopen(descriptor, "wb", closefd=False) as file:
         file.write(b"\n".join([*trusted, private.encode(), b""]))
     for variable in BUNDLE_VARIABLES:

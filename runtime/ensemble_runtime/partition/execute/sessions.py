@@ -27,6 +27,7 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, Stream
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.partition.graph import Graph, Tensor
+from ensemble_runtime.util.memory_files import create_memory_file
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class Subgraph:
         ONNX Runtime makes three fewer copies when it loads from a path than from bytes. The weights are written one by
         one, since concatenated protobuf messages parse as one.
         """
-        with os.fdopen(os.memfd_create("model"), "wb") as file:
+        with os.fdopen(create_memory_file("model"), "wb") as file:
             file.write(self._without_weights(graph, list(outputs)).SerializeToString())
             for name in self.weights:
                 part = onnx.ModelProto()

@@ -20,6 +20,7 @@ from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.partition.execute.program import Program, root_tensor
 from ensemble_runtime.partition.execute.second_process import CACHE_LINE, TensorLocation, flag_view
 from ensemble_runtime.partition.graph import Tensor
+from ensemble_runtime.util.memory_files import create_memory_file
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +36,7 @@ class SharedMemory:
         """Create zeroed memory, or extend `before` with zeros."""
         self.size = max(size, CACHE_LINE)
         # The file is closed when the last mapping that shares it is released.
-        self._file: FileIO = before._file if before else os.fdopen(os.memfd_create("partition"), "r+b", buffering=0)
+        self._file: FileIO = before._file if before else os.fdopen(create_memory_file("partition"), "r+b", buffering=0)
         self._file.truncate(self.size)
         self.map = mmap.mmap(self.descriptor, self.size)
 
