@@ -306,6 +306,7 @@ class Node:
         (self.folder / "kubelet.json").write_text(json.dumps(self._kubelet_configuration()))
 
     def _kubelet_configuration(self) -> dict[str, Any]:
+        machine_kib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 1024
         return {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
@@ -316,6 +317,8 @@ class Node:
             "cgroupRoot": f"/{self._cgroup}",
             "failCgroupV1": False,
             "enforceNodeAllocatable": [],
+            # Other tests run on the same machine, and the runtime checks that its planned memory is really free.
+            "systemReserved": {"memory": f"{machine_kib // 2}Ki"},
             "failSwapOn": False,
             "evictionHard": {},
             "imageGCHighThresholdPercent": 100,
