@@ -86,7 +86,7 @@ class TooFewRows(TypedDict):
 
 
 class Similarity(TypedDict):
-    """How far two ensembles agree."""
+    """The agreement between two ensembles."""
 
     measure: str
     score: float
