@@ -15,6 +15,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 
 SAMPLE_TABLE: ContextVar[Sequence[SampleColumn]] = ContextVar("SAMPLE_TABLE", default=())
@@ -51,6 +52,11 @@ class Column:
     def holds_strings(self) -> bool:
         """Whether the values are strings, and not numbers or Booleans that a BYTES input spells."""
         return self.is_text and self.type not in _PARSERS
+
+    @property
+    def null_element(self) -> bytes:
+        """The spelling of null, if the column is in a BYTES input."""
+        return NULL_TEXT.encode() if self.type is ColumnType.TEXT else b""
 
     @property
     def has_varying_dtype(self) -> bool:
@@ -96,8 +102,9 @@ def parse_value(text: str, column_type: ColumnType | None) -> Any:
 def decode_elements(column: Column, elements: Array) -> Array:
     """Return the elements of a BYTES column as Python objects, with NaN for null."""
     parse = _PARSERS.get(column.type, str)
+    null = column.null_element
     values = np.empty(len(elements), object)
-    values[:] = [parse(element.decode()) if element else np.nan for element in elements.tolist()]
+    values[:] = [np.nan if element == null else parse(element.decode()) for element in elements.tolist()]
     return values
 
 

@@ -183,11 +183,13 @@ class ColumnType(Choice):
     """A pandas `category`: of strings in a BYTES input, and of numbers in a numeric one."""
     DATE = "Date"
     TIMESTAMP = "Timestamp"
+    TEXT = "Text"
+    """A string that is passed on exactly. The empty string is a value, and null is spelled U+FFFF."""
 
     @property
     def needs_text(self) -> bool:
         """Whether only a BYTES input can hold the values."""
-        return self in (ColumnType.STRING, ColumnType.DATE, ColumnType.TIMESTAMP)
+        return self in (ColumnType.STRING, ColumnType.DATE, ColumnType.TIMESTAMP, ColumnType.TEXT)
 
 
 class Rule(Choice):

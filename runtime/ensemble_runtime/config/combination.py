@@ -19,7 +19,7 @@ from ensemble_runtime.config.base import (
     Schema,
     optional,
 )
-from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
+from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.rules import (
     DEFAULT_RULE,
     LABEL_RULE,
@@ -412,6 +412,9 @@ def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
                 yield ("inputs", i, "columns"), f"{message} of `shape`, {list(spec.shape)}"
         for message in _check_column_types(spec):
             yield ("inputs", i, "columnTypes"), message
+        if spec.is_unpadded:
+            message = f"got {spec.max_bytes}, expected at most {MAX_PADDED_TEXT_BYTES} for Text columns"
+            yield ("inputs", i, "maxBytes"), f"{message}; only a transform's input can hold longer ones"
 
 
 def _check_column_types(spec: TensorSpec) -> Iterator[str]:

@@ -56,6 +56,8 @@ _Categories = Annotated[tuple[Annotated[str, StringConstraints(max_length=256)],
 
 TEXT_BYTES, LABEL_BYTES = 4096, 256
 """Default `maxBytes` of a text input and of a text output."""
+MAX_PADDED_TEXT_BYTES = 65_536
+"""The largest `maxBytes` to which Text columns are padded."""
 
 CLASSIFYING_KINDS = (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL, OutputKind.SEGMENTATION)
 
@@ -212,7 +214,8 @@ class TensorSpec(Schema):
     )
     columns: Classes | None = optional("For an input, the column names along its last dimension.", min_length=1)
     column_types: tuple[ColumnType, ...] | None = optional(
-        "For an input, the type of each of its `columns`. String, Date and Timestamp need the datatype BYTES.",
+        "For an input, the type of each of its `columns`. String, Text, Date and Timestamp need the datatype BYTES. "
+        "Unlike a String, an empty Text is not null.",
         min_length=1,
         max_length=65536,
     )
@@ -279,6 +282,8 @@ class TensorSpec(Schema):
             raise ValueError(f"`maxBytes` is for text, and `datatype` is {self.datatype}; remove one of them")
         for example in self.examples:
             self._check_example(example)
+        if self.is_unpadded and set(self.column_types or ()) != {ColumnType.TEXT}:
+            raise ValueError(f"`columnTypes`: with `maxBytes` above {MAX_PADDED_TEXT_BYTES}, Text needs its own input")
         typed_texts = set(self.columns or ()) if self.text and self.column_types else set()
         for name in self.literal_values or ():
             if name not in typed_texts:
@@ -392,8 +397,16 @@ class TensorSpec(Schema):
         return (self.max_bytes or TEXT_BYTES) if self.text else self.datatype.itemsize
 
     @property
+    def is_unpadded(self) -> bool:
+        """Whether the texts may be so long that they are held as `bytes` objects. Only an item can have such texts."""
+        has_long_texts = self.max_bytes is not None and self.max_bytes > MAX_PADDED_TEXT_BYTES
+        return has_long_texts and ColumnType.TEXT in (self.column_types or ())
+
+    @property
     def numpy(self) -> str:
         """The numpy type string of one element in memory."""
+        if self.is_unpadded:
+            return "O"
         return f"S{self.itemsize}" if self.text else self.datatype.numpy
 
     @property

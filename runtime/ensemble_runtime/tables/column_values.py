@@ -1,7 +1,8 @@
 """Converts the values of a typed column to the elements of its input. Clients and the gateway share these rules.
 
 In a numeric input, null is NaN and a Boolean is 0 or 1. In a BYTES input, null is the empty string, and every other
-value has one spelling, so that a model sees the same bytes whichever format a row came from.
+value has one spelling, so that a model sees the same bytes whichever format a row came from. Only in a Text
+column is the empty string a value, and null is `NULL_TEXT`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from ensemble_runtime.tables.parsing import parse_number
 
 Array = NDArray[Any]
 
+NULL_TEXT = "\uffff"
+"""The spelling of null in a Text column. Unicode reserves this code point for such internal uses."""
 INTEGER_LIMITS = {"BF16": 2**8, "FP16": 2**11, "FP32": 2**24, "FP64": 2**53}
 """From these magnitudes on, a float may be the result of rounding another integer."""
 _MAX_FLOAT = {"BF16": 3.3895313892515355e38, "FP16": 65504.0, "FP32": 3.4028235677973362e38, "FP64": math.inf}
@@ -30,6 +33,7 @@ _EXPECTED = {
     "Integer": "an integer",
     "Boolean": "true or false",
     "String": "a string",
+    "Text": "a string",
     "Category": "a string, a number or a Boolean",
     "Date": "an ISO 8601 date such as 2024-01-31",
     "Timestamp": "an ISO 8601 timestamp such as 2024-01-31T09:30:00 or 2024-01-31T09:30:00+01:00",
@@ -95,6 +99,9 @@ def spell_value(value: object, column_type: str) -> str:
     Raises:
         ValueError, OverflowError: The value does not fit the type.
     """
+    if column_type == "Text":
+        is_null = not isinstance(value, str | bytes) and _is_null(value)
+        return NULL_TEXT if is_null else _spell_string(value)
     return "" if value is None or _is_null(value) else _SPELLERS[column_type](value)
 
 

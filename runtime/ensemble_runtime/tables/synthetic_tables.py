@@ -12,6 +12,8 @@ from numpy.typing import NDArray
 from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.synthetic_texts import synthetic_texts
 
+_LONGEST_EXAMPLE = np.dtype("S4096")
+
 
 def make_synthetic_rows(
     shape: Sequence[int],
@@ -24,9 +26,11 @@ def make_synthetic_rows(
 
     Args:
         shape: The shape of the result, with the batch axis first.
-        dtype: Fixed-width bytes for a BYTES input.
+        dtype: For a BYTES input, fixed-width bytes, or objects if it is not padded.
         column_types: The `ColumnType` of each entry of the last axis.
     """
+    if dtype.kind == "O":
+        return make_synthetic_rows(shape, _LONGEST_EXAMPLE, random, examples, column_types).astype(object)
     if dtype.kind == "S":
         if column_types and not examples:
             rows = zip(*(DEFAULT_EXAMPLES[column_type] for column_type in column_types), strict=True)

@@ -4,8 +4,8 @@ A transform splits an **item**, such as a photo, into **parts**, such as tiles, 
 result. Each part is an item of the next transform, and the parts of the last one are the rows that the members see.
 
 Items, parts and outputs are dicts of arrays by tensor name, without a batch axis. A file is a one-dimensional uint8
-array of its bytes, and text has the dtype ``S``. A transform must not modify the arrays that it receives, but may keep
-them.
+array of its bytes. Text has the dtype ``S``, or is an array of `bytes` objects if its spec `is_unpadded`. A transform
+must not modify the arrays that it receives, but may keep them.
 """
 
 from __future__ import annotations

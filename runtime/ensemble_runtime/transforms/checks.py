@@ -89,6 +89,9 @@ def check_row_lengths(tensors: Tensors, specs: Iterable[ItemSpec]) -> None:
 
 
 def _convert_text(place: str, values: Array, spec: ItemSpec) -> Array:
+    if spec.is_unpadded:
+        texts = [text.encode() if isinstance(text, str) else text for text in values.ravel().tolist()]
+        return np.array(texts, object).reshape(values.shape)
     if values.dtype.kind in "UO":
         texts = [text.encode() if isinstance(text, str) else text for text in values.ravel().tolist()]
         if all(isinstance(text, bytes) for text in texts):

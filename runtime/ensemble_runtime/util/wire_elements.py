@@ -54,8 +54,8 @@ def decode_texts(raw: bytes | bytearray | memoryview, count: int) -> list[bytes]
     return list(_iter_texts(raw, count))
 
 
-def decode_texts_into(raw: bytes | bytearray | memoryview, into: Array) -> None:
-    """Decode and validate a binary BYTES tensor into an array of the same length.
+def decode_texts_into(raw: bytes | bytearray | memoryview, into: Array, max_bytes: int | None = None) -> None:
+    """Decode and validate a binary BYTES tensor into an array of the same length. One of objects needs `max_bytes`.
 
     Raises:
         ValueError: The number of elements differs, or `validate_texts` rejects one.
@@ -63,7 +63,7 @@ def decode_texts_into(raw: bytes | bytearray | memoryview, into: Array) -> None:
     texts, at = _iter_texts(raw, len(into)), 0
     chunk_size = max(1, min(_CHUNK_TEXTS, _CHUNK_BYTES // into.itemsize))
     while chunk := list(islice(texts, chunk_size)):
-        into[at : at + len(chunk)] = validate_texts(chunk, into.itemsize)
+        into[at : at + len(chunk)] = validate_texts(chunk, max_bytes or into.itemsize)
         at += len(chunk)
 
 

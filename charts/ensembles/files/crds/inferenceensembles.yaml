@@ -698,8 +698,8 @@ spec:
                         minLength: 1
                         type: string
                     columnTypes:
-                      description: For an input, the type of each of its `columns`. String, Date and Timestamp need the datatype
-                        BYTES.
+                      description: For an input, the type of each of its `columns`. String, Text, Date and Timestamp need
+                        the datatype BYTES. Unlike a String, an empty Text is not null.
                       maxItems: 65536
                       minItems: 1
                       type: array
@@ -720,6 +720,7 @@ spec:
                         - Category
                         - Date
                         - Timestamp
+                        - Text
                         type: string
                     literalValues:
                       additionalProperties:
@@ -1000,8 +1001,8 @@ spec:
                         minLength: 1
                         type: string
                     columnTypes:
-                      description: For an input, the type of each of its `columns`. String, Date and Timestamp need the datatype
-                        BYTES.
+                      description: For an input, the type of each of its `columns`. String, Text, Date and Timestamp need
+                        the datatype BYTES. Unlike a String, an empty Text is not null.
                       maxItems: 65536
                       minItems: 1
                       type: array
@@ -1022,6 +1023,7 @@ spec:
                         - Category
                         - Date
                         - Timestamp
+                        - Text
                         type: string
                     literalValues:
                       additionalProperties:

@@ -109,7 +109,10 @@ class _CategoryIndex(dict[Any, int]):
         self._has_text = any(isinstance(value, str) for value in categories)
         self.is_rounded = False
         self._numbers = {} if self._has_text else {value: code for code, value in enumerate(categories)}
-        if column.is_text:
+        if column.type is ColumnType.TEXT:  # it has the spelling of training already
+            self.update({str(value).encode(): code for code, value in enumerate(categories)})
+            self[column.null_element] = _NULL
+        elif column.is_text:
             self.update(self._index_spellings(categories))
             # An empty category is the model's own placeholder.
             if b"" not in self or not isinstance(feature.null, str):
@@ -141,6 +144,8 @@ class _CategoryIndex(dict[Any, int]):
     def __missing__(self, element: Any) -> int:
         if not self._column.is_text:
             return _NULL if math.isnan(element) else _UNKNOWN
+        if self._column.type is ColumnType.TEXT:
+            return _UNKNOWN
         if self._ignores_padding and element.strip() in self:
             return self[element.strip()]
         text = element.decode(errors="replace")
@@ -214,7 +219,7 @@ class FeatureReader:
     def list_elements(self) -> list[Any]:
         """Return the element of each category, then a null, and then one that is probably unknown."""
         if self.column.is_text:
-            return [*(str(value).encode() for value in self.categories), b"", b"-77"]
+            return [*(str(value).encode() for value in self.categories), self.column.null_element, b"-77"]
         known = range(len(self.categories)) if any(isinstance(x, str) for x in self.categories) else self.categories
         return [*known, np.nan if self.column.datatype.fractions else -77, -77]
 
@@ -289,6 +294,8 @@ class FeatureReader:
 
     def _spell(self, elements: Array) -> Array:
         """Return the values as strings, in the spelling that the model knows."""
+        if self.column.type is ColumnType.TEXT:
+            return decode_elements(self.column, elements)
         if self.column.is_text:
             texts = [element.decode() for element in elements.tolist()]
         else:

@@ -37,9 +37,9 @@ class TaskResult:
 
 
 def measure_inputs(signature: ItemSignature, items: int, shapes: InputShapes, sizes: Sequence[int]) -> list[int]:
-    """Return the bytes of each input of a request. `sizes` is read only for files."""
+    """Return the bytes of each input of a request. `sizes` is read only for files and unpadded texts."""
     return [
-        sizes[index] if shape is None else items * math.prod(shape) * spec.itemsize
+        sizes[index] if shape is None or spec.is_unpadded else items * math.prod(shape) * spec.itemsize
         for index, (spec, shape) in enumerate(zip(signature.inputs, shapes, strict=True))
     ]
 
@@ -74,10 +74,18 @@ class ItemLease:
         self.is_released = False
         self._signature = signature
         self._is_batched = is_batched
-        self._inputs = [np.empty(size, np.uint8) for size in sizes]
+        self._inputs: list[Array] = []
+        for spec, shape, size in zip(signature.inputs, shapes, sizes, strict=True):
+            if shape is not None and spec.is_unpadded:
+                self._inputs.append(np.empty(items * math.prod(shape), object))
+            else:
+                self._inputs.append(np.empty(size, np.uint8))
 
     def input(self, index: int) -> memoryview:
-        """Return the writable bytes of an input: packed items, or for each file its uint32 length and its bytes."""
+        """Return the writable bytes of an input: packed items, or for each file its uint32 length and its bytes.
+
+        For unpadded texts, it is the view of a flat array of `bytes` objects.
+        """
         return self._inputs[index].data
 
     def list_task_inputs(self) -> list[Tensors]:

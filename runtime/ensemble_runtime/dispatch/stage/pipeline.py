@@ -73,7 +73,7 @@ class TransformStage:
         return any(job.pipeline is not self._current for job in self.scheduler.jobs.values())
 
     def lease(self, items: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
-        """Allocate memory for the inputs of a request. `sizes` has the bytes of those inputs that are files.
+        """Allocate memory for the inputs of a request. `sizes` has the bytes of files and unpadded texts.
 
         Raises:
             OverloadedError: There is no capacity now.

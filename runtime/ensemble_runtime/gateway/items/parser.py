@@ -20,6 +20,7 @@ from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.columns import Field
+from ensemble_runtime.gateway.protocol.decoder import FieldDecoder
 from ensemble_runtime.gateway.protocol.parser import (
     InferRequest,
     RequestedOutput,
@@ -58,6 +59,8 @@ class ItemParser(RequestParser):
         self._file_inputs = frozenset(spec.name for spec in signature.inputs if spec.media_types)
         self._file_outputs = frozenset(spec.name for spec in signature.outputs if spec.is_file)
         self._keeps_outputs = keeps_outputs(config)
+        self._value_inputs = [index for index, spec in enumerate(signature.inputs) if not spec.media_types]
+        self._value_decoder = FieldDecoder([signature.inputs[index] for index in self._value_inputs], max_rows)
         self.accepts_files = bool(self._file_inputs)
 
     def parse_file(self, size: int, query: Mapping[str, str], is_v1: bool) -> InferRequest:
@@ -161,16 +164,33 @@ class ItemParser(RequestParser):
         needs_files = any(spec.text and spec.name in self._file_inputs for spec in self._specs)
         if not has_files and not needs_files:
             return super()._map_fields(fields)
-        if not self._inputs.keys() <= fields.keys() & self._file_inputs:
-            raise bad_request(
-                f'inputs: expected {{"{BASE64_KEY}": FILE}} for each of {", ".join(self._inputs)}; a request that '
-                "mixes files and tensors needs the V2 protocol"
-            )
-        tensors = [
-            {"name": name, "datatype": "BYTES", "shape": [fields[name].shape[0]], "data": fields[name].data}
-            for name in self._inputs
-        ]
-        return self._parse_inputs({"inputs": tensors})
+        return self._map_files_and_values(fields)
+
+    def _map_files_and_values(self, fields: Mapping[str, Field]) -> FileRequest:
+        """Decode the files from base64, and the other inputs as in a request without files."""
+        names = [name for name in self._inputs if name in self._file_inputs]
+        if not fields.keys() >= self._file_inputs:
+            raise bad_request(f'inputs: expected {{"{BASE64_KEY}": FILE}} for each of {", ".join(names)}')
+        rows = fields[names[0]].shape[0]
+        if rows > self._max_rows:
+            raise bad_request(f"inputs: got {rows} items, expected at most {self._max_rows}; send several requests")
+        files = {
+            self._inputs[name]: _decode_base64_files(fields[name].data, rows, f"inputs: '{name}'") for name in names
+        }
+        request = FileRequest(rows, ((),) * len(self._specs), tuple(files.items()))
+        request.file_bytes = {index: content.nbytes for index, content in files.items()}
+        if not self._value_inputs:
+            return request
+
+        values = {name: field for name, field in fields.items() if name not in self._file_inputs}
+        decoded = self._value_decoder.decode(values, packs=False)
+        if decoded.rows != rows:
+            raise bad_request(f"inputs: got {decoded.rows} rows of values, expected one for each of the {rows} files")
+        shapes = dict(zip(self._value_inputs, decoded.shapes, strict=True))
+        request.shapes = tuple(shapes.get(index, ()) for index in range(len(self._specs)))
+        request.parts = tuple(replace(part, index=self._value_inputs[part.index]) for part in decoded.parts)
+        request.hint = decoded.hint
+        return request
 
     # Outputs.
 

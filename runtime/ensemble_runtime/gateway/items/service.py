@@ -16,6 +16,9 @@ from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 
+_TEXT_OBJECT_BYTES = 48
+"""The memory of a `bytes` object and of the reference to it, apart from its content."""
+
 
 class ItemService(InferenceService):
     """Serves the request signature from a pipeline whose leases hold items."""
@@ -24,6 +27,7 @@ class ItemService(InferenceService):
         super().__init__(pipeline, tables, gateway)
         self.inputs = pipeline.config.request_signature.inputs
         self.value_check = ValueCheck(self.inputs)
+        self._unpadded_inputs = [index for index, spec in enumerate(self.inputs) if spec.is_unpadded]
         self.always_stages = True
         self.progress = ProgressTable()
 
@@ -49,6 +53,8 @@ class ItemService(InferenceService):
             file_bytes.get(index, request.rows * prod(shape) * self.inputs[index].itemsize)
             for index, shape in enumerate(request.shapes)
         ]
+        for index in self._unpadded_inputs:
+            sizes[index] = _measure_texts(request, index)
         pipeline: Any = self.pipeline
         try:
             lease: Lease = pipeline.lease(request.rows, shapes, sizes)
@@ -67,3 +73,16 @@ class ItemService(InferenceService):
 
     def sample_request(self, lease: Lease) -> None:
         """Do nothing. The analysis compares rows, which the transform stage passes to `sample_inputs` itself."""
+
+
+def _measure_texts(request: InferRequest, index: int) -> int:
+    """Return about the memory of an unpadded input, from whichever form the request has it in."""
+    size = _TEXT_OBJECT_BYTES * request.rows * prod(request.shapes[index])
+    if request.packed:
+        texts: Any = request.packed[index]
+        return size + sum(map(len, texts))
+    buffer_sizes = dict(request.encoded_sizes)
+    for part in request.parts:
+        if part.index == index:
+            size += buffer_sizes[part.source] if isinstance(part.source, int) else part.source.nbytes
+    return size + buffer_sizes.get(index, 0)

@@ -131,7 +131,7 @@ class InputPart:
                 if not is_text:
                     return _cast(self._read_numbers(raw), spec.datatype, self.width)
                 texts = np.empty(rows * self.width, spec.numpy)
-                decode_texts_into(raw, texts)
+                decode_texts_into(raw, texts, spec.itemsize)
                 return texts
             except ValueError:
                 if not spec.column_types:

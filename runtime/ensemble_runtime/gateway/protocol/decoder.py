@@ -69,8 +69,8 @@ class FieldDecoder:
         packed = self._pack(inputs)
         return None if packed is None else DecodedFields(len(records), self._shapes, match.hint, packed)
 
-    def decode(self, fields: Mapping[str, Field]) -> DecodedFields:
-        """Decode JSON fields, and check the sizes of binary ones.
+    def decode(self, fields: Mapping[str, Field], *, packs: bool = True) -> DecodedFields:
+        """Decode JSON fields, and check the sizes of binary ones. Without `packs`, the result always has `parts`.
 
         Raises:
             RequestError: 400 if columns are missing, or if a field has the wrong shape or values.
@@ -80,7 +80,7 @@ class FieldDecoder:
         rows = _count_rows(used, self._max_rows)
         shapes = tuple([_resolve_shape(spec, match.names[index], fields) for index, spec in enumerate(self._specs)])
         sizes = {name: field.size for name, field in fields.items() if field.size}
-        packed = None if sizes else self._pack_fields(match, fields)
+        packed = None if sizes or not packs else self._pack_fields(match, fields)
         if packed is not None:
             return DecodedFields(rows, shapes, match.hint, packed)
 

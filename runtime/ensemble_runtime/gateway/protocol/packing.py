@@ -14,6 +14,7 @@ from math import hypot, inf, nan
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.dispatch.port import Lease
@@ -43,7 +44,7 @@ STRUCT_CODES = {
     Datatype.FP32: "f",
     Datatype.FP64: "d",
 }
-_VERBATIM_TYPES = frozenset((ColumnType.STRING.value, ColumnType.CATEGORY.value))
+_VERBATIM_TYPES = frozenset((ColumnType.STRING.value, ColumnType.CATEGORY.value, ColumnType.TEXT.value))
 """In these columns, a string is its own spelling."""
 
 PackedInput = bytes | list[bytes]
@@ -57,7 +58,14 @@ def write_packed(inputs: Sequence[PackedInput], lease: Lease) -> None:
         if isinstance(packed, bytes):
             buffer[:] = packed
         else:
-            np.frombuffer(buffer, f"S{len(buffer) // len(packed)}")[:] = packed
+            view_elements(buffer, f"S{len(buffer) // len(packed)}")[:] = packed
+
+
+def view_elements(buffer: memoryview, dtype: str) -> NDArray[Any]:
+    """Return an input of a lease as a flat array. An unpadded input is a view of an array of objects."""
+    if buffer.format == "O":
+        return np.asarray(buffer.obj)
+    return np.frombuffer(buffer, dtype)
 
 
 class NumberPacker:
@@ -93,7 +101,7 @@ class TextPacker:
     def __init__(self, spec: TensorSpec) -> None:
         self._max_bytes = spec.itemsize
         self._types = [column_type.value for column_type in spec.column_types or ()]
-        self._max_values = min(_MAX_VALUES, INLINE_COPY_BYTES // spec.itemsize)
+        self._max_values = _MAX_VALUES if spec.is_unpadded else min(_MAX_VALUES, INLINE_COPY_BYTES // spec.itemsize)
         parsed_columns = len(TypedInputCheck(spec).columns)
         self._is_verbatim = not parsed_columns
         self._compile = lru_cache(_CACHED_LENGTHS)(lambda count: struct.Struct(f"{spec.itemsize}s" * count).pack)

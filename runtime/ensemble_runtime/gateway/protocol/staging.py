@@ -19,7 +19,12 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.columns import DISCARDED
 from ensemble_runtime.gateway.protocol.decoder import FieldDecoder
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES
-from ensemble_runtime.gateway.protocol.packing import INLINE_COPY_BYTES, MAX_INLINE_PARSED_TEXTS, write_packed
+from ensemble_runtime.gateway.protocol.packing import (
+    INLINE_COPY_BYTES,
+    MAX_INLINE_PARSED_TEXTS,
+    view_elements,
+    write_packed,
+)
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, convert_values
@@ -153,7 +158,7 @@ class StagedInputs:
             np.frombuffer(self._lease.input(0), self._specs[0].numpy).reshape(image.shape)[:] = image.decode()
         for part in self._request.parts:
             spec = self._specs[part.index]
-            rows = np.frombuffer(self._lease.input(part.index), spec.numpy).reshape(self._request.rows, -1)
+            rows = view_elements(self._lease.input(part.index), spec.numpy).reshape(self._request.rows, -1)
             part.write(spec, rows, self._encoded)
         for index, raw in () if self._request.parts else self._encoded.items():
             try:
@@ -167,14 +172,14 @@ class StagedInputs:
 
     def _convert(self, index: int, raw: bytearray) -> None:
         spec = self._specs[index]
-        rows = np.frombuffer(self._lease.input(index), spec.numpy)
+        rows = view_elements(self._lease.input(index), spec.numpy)
         if not spec.text:
             rows[:] = from_bf16(raw)
         elif self._request.is_raw_text:
             rows[:] = validate_texts([bytes(raw)], spec.itemsize)
         else:
             try:
-                decode_texts_into(raw, rows)
+                decode_texts_into(raw, rows, spec.itemsize)
             except ValueError:
                 if spec.column_types:  # for an error with the row and the column
                     texts = np.fromiter(decode_texts(raw, len(rows)), object)
