@@ -306,7 +306,17 @@ class EnsembleSpec(Schema):
             ]
         )
         refuse(check_transforms(self))  # it relies on valid outputs
+        refuse(self._check_transform_rule())
         return self
+
+    def _check_transform_rule(self) -> Iterator[tuple[Path, str]]:
+        """Reject whatever would read the combined rows, if nothing computes them."""
+        if rule_traits(self.combination.rule).combines:
+            return
+        if not any(transform.parse_options().reads_members for transform in self.transforms or ()):
+            yield ("combination", "rule"), "no transform reads the members' outputs; choose a rule such as Mean"
+        if self.rollout.analysis is not None:
+            yield ("rollout", "analysis"), "it compares combined rows, which the rule Transform lacks; remove it"
 
     def _check_combination(self, *, evaluated: bool) -> Iterator[tuple[Path, str]]:
         rule, weights = self.combination.rule, [member.weight for member in self.members if not member.shadow]

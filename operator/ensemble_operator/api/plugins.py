@@ -9,7 +9,7 @@ from ensemble_operator.api.contradiction import Path
 from ensemble_operator.api.faults import format_unknown_choice
 from ensemble_runtime.config import ModelFormat, Rule
 from ensemble_runtime.config.formats import installed_formats
-from ensemble_runtime.config.rules import installed_rules
+from ensemble_runtime.config.rules import TRANSFORM_RULE, installed_rules
 
 _RULE_PATHS = ("combination.rule", "outputs.*.rule")
 _FORMAT_PATHS = ("members.*.model.format", "members.*.prepare.format", "combination.model.format")
@@ -18,7 +18,7 @@ _FORMAT_PATHS = ("members.*.model.format", "members.*.prepare.format", "combinat
 def check_plugin_names(spec: object) -> Iterator[tuple[Path, str]]:
     """Yield the path and message of each unknown name in a spec, which is plain JSON data and may be malformed."""
     for patterns, builtin, installed in (
-        (_RULE_PATHS, Rule, installed_rules()),
+        (_RULE_PATHS, (*Rule, TRANSFORM_RULE), installed_rules()),
         (_FORMAT_PATHS, ModelFormat, installed_formats()),
     ):
         for path, name in (found for pattern in patterns for found in _find_strings(spec, pattern.split("."))):

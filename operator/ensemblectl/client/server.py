@@ -17,7 +17,7 @@ from urllib.parse import quote, urlsplit
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import can_return_members
 from ensemble_runtime.errors import DataError
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.manifest_file import read_manifest
@@ -203,7 +203,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
         predicted_rows_per_second=None,
         outputs={tensor.name: tensor for tensor in signature.outputs},
         transforms=tuple(transform.type for transform in transforms),
-        can_return_members=keeps_outputs(spec),
+        can_return_members=can_return_members(spec),
     )
 
 

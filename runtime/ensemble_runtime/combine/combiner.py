@@ -696,6 +696,8 @@ class CompletionTracker:
 
     def _with_common_shape(self, slot: int, arrived: list[int]) -> list[int]:
         """Return the members whose variable-shape outputs have the most common shape."""
+        if not rule_traits(self._arena.config.combination.rule).combines:
+            return arrived
         shapes = [self._arena.requests.output_shapes[slot, m].tobytes() for m in arrived]
         return [m for m, shape in zip(arrived, shapes, strict=True) if shape == max(shapes, key=shapes.count)]
 

@@ -98,10 +98,13 @@ class OutputRules:
 
     def __init__(self, outputs: Sequence[TensorSpec], combination: Combination, weights: Sequence[float]) -> None:
         """`weights` are those of the members that are combined."""
-        rules = [combination.of(spec, outputs) for spec in outputs]
         self.accumulators: list[Accumulator] = []
         """One for each output, or none if the ensemble has a per-row rule."""
-        if not rule_traits(combination.rule).per_row:
+        if not rule_traits(combination.rule).combines:
+            self.accumulators = [_Deferred() for _ in outputs]
+            outputs = ()
+        rules = [combination.of(spec, outputs) for spec in outputs]
+        if outputs and not rule_traits(combination.rule).per_row:
             self.accumulators = [_make_accumulator(x, own, weights) for x, own in zip(outputs, rules, strict=True)]
         self._shares = member_shares(weights)
         # Calibration comes first, because labels are derived from its result.
@@ -137,7 +140,7 @@ def _make_accumulator(spec: TensorSpec, own: Combination, weights: Sequence[floa
 
 
 class _Deferred:
-    """The accumulator of an output that only `OutputRules.finish` writes."""
+    """The accumulator of an output that only `OutputRules.finish` writes, or that a transform combines."""
 
     streaming: ClassVar[bool] = True
 

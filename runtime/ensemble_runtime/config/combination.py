@@ -116,7 +116,8 @@ class Combination(Schema):
 
     rule: RuleName = Field(
         DEFAULT_RULE,
-        description=f"Combination rule: {', '.join(builtin_rules(lambda _: True))}, or the name of a plug-in.",
+        description=f"Combination rule: {', '.join(builtin_rules(lambda _: True))}, or the name of a plug-in. "
+        "With Transform, a transform combines the members' outputs.",
     )
     predictions: Predictions = Field(
         Predictions.PROBABILITIES, description="Default form of the members' outputs. Logits are converted per member."
@@ -149,6 +150,8 @@ class Combination(Schema):
     def contradictions(self, outputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
         """Yield the path and message of each error that prevents the rule from combining these outputs."""
         rule, traits = self.rule, rule_traits(self.rule)
+        if not traits.combines:
+            return
         if traits.needs_model and (count := sum(not spec.is_derived for spec in outputs)) > 1:
             yield ("combination", "rule"), f"rule {rule} gives one output, apart from derived labels; got {count}"
         for i, spec in enumerate(outputs):
@@ -196,6 +199,8 @@ class Combination(Schema):
         """
         if output.kind is not None:
             return self._of_kind(output)
+        if not rule_traits(self.rule).combines:
+            return self
         if rule_traits(self.rule).per_row or (output.rule is None and not self._holds_labels(output, outputs)):
             return self
         predictions = Predictions.VALUES if output.labels else self.predictions

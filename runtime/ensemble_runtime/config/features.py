@@ -108,6 +108,7 @@ PER_ROW_RULE = Feature("a per-row rule such as Stacking", partial(_find_rules, l
 ALL_MEMBERS_RULE = Feature(
     "a rule such as Stacking or Concatenate", partial(_find_rules, lambda traits: traits.needs_all_members)
 )
+TRANSFORM_RULE = Feature("the rule Transform", partial(_find_rules, lambda traits: not traits.combines))
 UNBOUNDED_RULE = Feature("a rule such as Median or Stacking", _find_unbounded_rule)
 UNSPLITTABLE_FORMAT = Feature(
     "formats other than ONNX",
@@ -115,6 +116,7 @@ UNSPLITTABLE_FORMAT = Feature(
 )
 PREPARE = Feature("`prepare`", _match_members("prepare", lambda member: member.prepare))
 MEMBER_COLUMNS = Feature("a member's `columns`", _match_members("columns", lambda member: member.columns))
+MEMBER_RETURNS = Feature("a member's `returns`", _match_members("returns", lambda member: member.returns))
 MEMBER_CLASSES = Feature("a member's `classes`", _match_members("classes", lambda member: member.classes))
 INT8 = Feature("INT8", _match_members("precision", lambda member: member.precision is Precision.INT8))
 FP32_STRICT = Feature(
@@ -166,6 +168,8 @@ EXCLUSIONS = (
         "use WeightedMean, and make the final model a member of the highest level",
     ),
     Exclusion(CASCADE, SHADOWS, "a shadow is compared with the result of all members on every row"),
+    Exclusion(SHADOWS, TRANSFORM_RULE, "there is no combined row to compare a shadow with"),
+    Exclusion(PARTITION, MEMBER_RETURNS, _RUNS_BARE_GRAPH),
     Exclusion(CASCADE, UNBOUNDED_RULE, "the rule has no bound on the effect of the remaining members"),
     Exclusion(QUORUM, ALL_MEMBERS_RULE, "the rule needs the values of every member"),
     Exclusion(PARTITION, UNSPLITTABLE_FORMAT, "only ONNX graphs can be split"),

@@ -50,7 +50,7 @@ Classes = Annotated[
 ]
 
 _ClassName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$", max_length=128)]
-_Pin = Annotated[str, StringConstraints(pattern=pins.PIN_PATTERN, max_length=pins.MAX_PIN_LENGTH)]
+Pin = Annotated[str, StringConstraints(pattern=pins.PIN_PATTERN, max_length=pins.MAX_PIN_LENGTH)]
 _ModuleFile = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9_]+/)*[A-Za-z0-9_]+\.py$", max_length=256)]
 _Categories = Annotated[tuple[Annotated[str, StringConstraints(max_length=256)], ...], Field(max_length=65536)]
 
@@ -106,7 +106,7 @@ class ModelSource(Schema):
         max_length=256,
     )
     truncation: Truncation | None = optional("For format Tokenizer, the length and the side of its truncation.")
-    trained_with: tuple[_Pin, ...] | None = optional(
+    trained_with: tuple[Pin, ...] | None = optional(
         "The versions of training, such as `scikit-learn==1.5.2` or `python==3.12`. `init` records them, commands warn "
         "if the installed ones are incompatible, and `--training-env` installs them.",
         min_length=1,
@@ -494,6 +494,11 @@ class Member(Schema):
         max_length=64,
         description="Maps ensemble output names to the model's output names or zero-based indices.",
     )
+    returns: tuple[TensorName, ...] | None = optional(
+        "With the rule Transform, the outputs that this member has. Its values of the others are 0. Default: all.",
+        min_length=1,
+        max_length=64,
+    )
     predictions: Predictions | None = Field(
         None, description="Whether this member returns Logits or Probabilities, if it differs from the others."
     )
@@ -530,6 +535,10 @@ class Member(Schema):
         """The member's files, model first."""
         return (self.model,) if self.prepare is None else (self.model, self.prepare)
 
+    def select_outputs(self, outputs: Sequence[TensorSpec]) -> tuple[TensorSpec, ...]:
+        """Return those of the ensemble's outputs that the member has."""
+        return tuple(spec for spec in outputs if self.returns is None or spec.name in self.returns)
+
     def is_engine_pinned(self, name: str) -> bool:
         """Return whether `engines.pin` names an engine."""
         return any(fnmatchcase(name, pattern) for pattern in (self.engines and self.engines.pin) or ())
@@ -546,7 +555,7 @@ class Member(Schema):
     @property
     def can_fuse(self) -> bool:
         """Whether the member's settings allow it to run in a fused group."""
-        return self.columns is None and not self.dropout and self.calibration is None
+        return self.columns is None and self.returns is None and not self.dropout and self.calibration is None
 
     @property
     def fusion_key(self) -> tuple[object, ...]:

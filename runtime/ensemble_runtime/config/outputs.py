@@ -8,7 +8,7 @@ from typing import Protocol
 from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
 from ensemble_runtime.config.combination import Combination, FieldError, check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.member import CLASSIFYING_KINDS, Detection, Member, TensorSpec
-from ensemble_runtime.config.rules import builtin_rules, is_installed, rule_traits
+from ensemble_runtime.config.rules import TRANSFORM_RULE, builtin_rules, is_installed, rule_traits
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import check_stacking
 
@@ -141,6 +141,7 @@ def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
                 yield from ((("outputs", i, field), message) for field, message in errors)
                 break  # later checks rely on the earlier ones
     yield from _check_columns(ensemble)
+    yield from _check_returns(ensemble)
     yield from _check_detectors(ensemble)
     yield from check_stacking(
         ensemble.inputs, ensemble.outputs, ensemble.members, ensemble.combination, ensemble.serving
@@ -294,6 +295,21 @@ def _check_columns(ensemble: Declarations) -> Iterator[FieldError]:
                 yield ("members", i, "categories"), f"got '{name}', expected names from the inputs' `columns`"
             elif len(set(categories)) < len(categories):
                 yield ("members", i, "categories"), f"a category of '{name}' appears twice; expected distinct values"
+
+
+def _check_returns(ensemble: Declarations) -> Iterator[FieldError]:
+    names = [spec.name for spec in ensemble.outputs]
+    for i, member in enumerate(ensemble.members):
+        if member.returns is None:
+            continue
+        unknown = [name for name in member.returns if name not in names]
+        if ensemble.combination.rule != TRANSFORM_RULE:
+            yield ("members", i, "returns"), f"requires the rule {TRANSFORM_RULE}; other rules need every output"
+        elif unknown:
+            yield ("members", i, "returns"), f"got '{unknown[0]}', expected one of the outputs {', '.join(names)}"
+    for i, spec in enumerate(ensemble.outputs):
+        if spec.rule == TRANSFORM_RULE:
+            yield ("outputs", i, "rule"), f"{TRANSFORM_RULE} applies to all outputs; set it in `combination.rule`"
 
 
 def _check_detectors(ensemble: Declarations) -> Iterator[FieldError]:

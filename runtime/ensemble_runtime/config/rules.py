@@ -51,6 +51,8 @@ class RuleTraits:
     """Members may return narrower embeddings than the output declares, which are padded with zeros."""
     implies_classes: bool = False
     """The rule is meant for classifiers, so `ensemblectl init --rule` takes the main output for class scores."""
+    combines: bool = True
+    """False if the combiner leaves the members' outputs to a transform."""
 
     def can_stream(self, predictions: Predictions) -> bool:
         """Return whether the rule streams on this kind of prediction."""
@@ -82,6 +84,9 @@ BUILTIN_TRAITS: Mapping[str, RuleTraits] = {
 }
 
 DEFAULT_RULE = Rule.MEAN
+TRANSFORM_RULE = "Transform"
+"""Stands in the place of a rule if a transform combines the members' outputs. It has no class."""
+_TRANSFORM_TRAITS = RuleTraits(needs_all_members=True, combines=False)
 LABEL_RULE = Rule.HARD_VOTE
 """Combines outputs that hold class labels or text, unless they name a rule of their own."""
 MEAN_REPLACEMENTS: Mapping[OutputKind | None, str] = {OutputKind.DETECTION: Rule.WEIGHTED_BOXES_FUSION}
@@ -103,7 +108,7 @@ def builtin_rules(predicate: Callable[[RuleTraits], bool]) -> list[str]:
 
 def is_installed(name: str) -> bool:
     """Return whether a rule is built in or provided by an installed plug-in."""
-    return name in BUILTIN_TRAITS or name in RULES
+    return name in BUILTIN_TRAITS or name == TRANSFORM_RULE or name in RULES
 
 
 def rule_traits(name: str) -> RuleTraits:
@@ -114,5 +119,7 @@ def rule_traits(name: str) -> RuleTraits:
     """
     if name in BUILTIN_TRAITS:
         return BUILTIN_TRAITS[name]
+    if name == TRANSFORM_RULE:
+        return _TRANSFORM_TRAITS
     traits: RuleTraits = RULES.load(name).traits if is_installed(name) else RuleTraits()
     return traits

@@ -11,6 +11,7 @@ from ensemble_runtime.combine.disagreement import predicted_classes
 from ensemble_runtime.compare.subsets import MAX_VALUES, spread_positions
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.outputs import compared_output
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.leases import Array, RowLease
 from ensemble_runtime.dispatch.port import (
     Agreement,
@@ -191,7 +192,8 @@ class AgreementTracker:
         )
         self._class_axis = spec.axis_index + 1 if self._classes and spec.shape else None
         # A shard combines nothing; the head pod does the comparison. Boxes cannot be compared by position.
-        members = [] if config.shard or output is None else enumerate(config.members)
+        has_no_result = config.shard or not rule_traits(config.combination.rule).combines
+        members = [] if has_no_result or output is None else enumerate(config.members)
         self._members = {m: member.name for m, member in members if member.shadow is shadows}
         self._counts = arena.gateway_tables.agreements
         self._own_counts = self._counts[gateway]

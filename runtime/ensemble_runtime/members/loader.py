@@ -41,7 +41,7 @@ from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.detection import Detector
 from ensemble_runtime.members.padding import PaddingCropper
-from ensemble_runtime.members.postprocess import add_postprocessing, read_outputs
+from ensemble_runtime.members.postprocess import ZeroFilledOutputs, add_postprocessing, read_outputs
 from ensemble_runtime.members.preprocess import (
     ColumnSelection,
     LoadFile,
@@ -148,6 +148,7 @@ def load_member(
     """
     cache = TuningCache() if cache is None else cache
     np.random.seed()  # forked workers would otherwise share the state of numpy's global generator
+    all_outputs, outputs = outputs, member.select_outputs(outputs)
     selection, detector = ColumnSelection(member, inputs), Detector.find(member, outputs)
     is_batched = detector is None or detector.is_batched
     cropper = PaddingCropper.find(member, inputs, outputs)
@@ -170,7 +171,8 @@ def load_member(
         model = _decode_outputs(model, detector, cropper)
         model = _limit_length(member, model, inputs, predictions) if probes else model
         probe_cache = _select_probe_cache(member, path, device, artifacts)
-        return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache, probes=probes)
+        model = add_postprocessing(predictions, member, model, inputs, outputs, probe_cache, probes=probes)
+        return model if outputs == all_outputs else ZeroFilledOutputs(model, outputs, all_outputs)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {_describe_load_error(error, member, path)}") from error
     except ImportError as error:

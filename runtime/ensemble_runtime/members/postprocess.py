@@ -99,7 +99,7 @@ def add_postprocessing(
             if sample is not None and declared is not Predictions.VALUES:
                 _warn_if_mislabeled(spec, member, sample, are_logits=declared is Predictions.LOGITS)
             if declared is not predictions:
-                steps[-1].append(softmax if declared is Predictions.LOGITS else _log_probabilities)
+                steps[-1].append(softmax if declared is Predictions.LOGITS else log_probabilities)
         steps[-1] += _reordering(spec, member, logits=predictions is Predictions.LOGITS)
     return _ConvertedOutputs(model, outputs, steps) if any(steps) or len(read) < len(outputs) else model
 
@@ -128,6 +128,21 @@ class _ConvertedOutputs(PostprocessedModel):
         return outputs
 
 
+class ZeroFilledOutputs(PostprocessedModel):
+    """Completes the outputs of a member with `returns`, because the arena has every output for every member."""
+
+    def __init__(self, model: Model, returned: Sequence[TensorSpec], outputs: Sequence[TensorSpec]) -> None:
+        super().__init__(model)
+        self._missing = [(position, spec) for position, spec in enumerate(outputs) if spec not in returned]
+
+    def postprocess(self, results: Sequence[Array]) -> list[Array]:
+        outputs = list(results)
+        for position, spec in self._missing:
+            smallest_shape = [abs(size) for size in spec.shape]
+            outputs.insert(position, np.zeros((len(results[0]), *smallest_shape), spec.numpy))
+        return outputs
+
+
 def _steps_of_kind(
     spec: TensorSpec, member: Member, default: Predictions | None, sample: Array | None
 ) -> Iterator[_Step]:
@@ -142,7 +157,7 @@ def _steps_of_kind(
         if are_logits and not keeps_logits:
             yield sigmoid if spec.has_sigmoid else partial(softmax, axis=spec.axis_index + 1)
         elif keeps_logits and not are_logits:
-            yield _log_probabilities
+            yield log_probabilities
         yield from _reordering(spec, member, logits=keeps_logits)
     elif spec.kind is OutputKind.EMBEDDING:
         yield to_unit_length
@@ -179,7 +194,7 @@ def _to_binary(spec: TensorSpec, are_logits: bool, is_reversed: bool, values: Ar
     return columns if spec.shape == (2,) else columns[:, 1].reshape(len(columns), *spec.shape)
 
 
-def _log_probabilities(probabilities: Array) -> Array:
+def log_probabilities(probabilities: Array) -> Array:
     """Return finite logits whose softmax is `probabilities`."""
     logits: Array = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny))
     return logits

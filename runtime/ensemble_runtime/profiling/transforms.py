@@ -153,7 +153,8 @@ class _SyntheticPredictor:
 
 def _time_batches(chain: Chain, items: Sequence[Tensors], size: int, predictor: _SyntheticPredictor) -> float:
     def process(batch: Tensors) -> None:
-        chain.postprocess(predictor(chain.preprocess(batch)))
+        steps = chain.list_step_inputs(batch)
+        chain.postprocess(predictor(steps[-1]), steps)
 
     endless = cycle(items)
     calls = []

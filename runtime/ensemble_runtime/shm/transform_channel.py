@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import pickle
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +28,9 @@ from ensemble_runtime.transforms.base import Tensors
 
 Shapes = tuple[tuple[int, ...], ...]
 """The shape of each tensor, without the batch axis."""
+
+SIGNAL_PREFIX = "disagreement."
+"""The start of the names under which a result holds the members' disagreement."""
 
 _HEADER = struct.Struct("<QQ")
 """The size of a frame's pickle, and the number of buffers that follow it."""
@@ -61,6 +64,8 @@ class Start(NamedTuple):
     """The most rows in one offer, or for batched transforms in one batch."""
     request_id: str | None = None
     """It names the item in warnings."""
+    weights: Mapping[str, float] | None = None
+    """If the result must have the members' disagreement: their weights in the request's version."""
 
 
 class Offer(NamedTuple):
@@ -73,6 +78,8 @@ class Offer(NamedTuple):
     """The only member that predicts them; None for all."""
     expected_rows: int = 1
     """An estimate of all rows of one item."""
+    needs_members: bool = False
+    """Whether the worker will read each member's own outputs."""
 
 
 class Fill(NamedTuple):
@@ -97,6 +104,8 @@ class Merge(NamedTuple):
     rows: int
     shapes: Shapes
     member: str | None
+    member_shapes: Mapping[str, Shapes] | None = None
+    """If the offer `needs_members`: the shapes of the outputs of each member that has responded."""
 
 
 class Merged(NamedTuple):

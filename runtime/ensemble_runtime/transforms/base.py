@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Combination
-from ensemble_runtime.config.transforms.base import ItemSignature, TransformOptions
+from ensemble_runtime.config.transforms.base import ItemSignature, TransformOptions, format_member_output
 from ensemble_runtime.errors import EnsembleError
 
 Array = NDArray[Any]
@@ -150,7 +150,11 @@ class Transform(ABC, Generic[OptionsT]):
     def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
         """Return the names of the outputs that `Split.add` needs, if the item's result must have those in `wanted`."""
         parts = self.context.parts
-        return parts.default_outputs | (wanted & {spec.name for spec in parts.outputs})
+        names = [spec.name for spec in parts.outputs]
+        selected = parts.default_outputs | wanted.intersection(names)
+        if self.options.reads_members:
+            selected |= {format_member_output(name, member) for name in names for member in self.context.members}
+        return selected
 
     def make_example(self) -> Tensors | None:
         """Return a typical item for profiling and conformance checks, or None to use synthetic values."""
@@ -172,10 +176,15 @@ class BatchTransform(Transform[OptionsT]):
         """Return the results of the items, given the outputs of their parts."""
         return outputs
 
+    def merge(self, inputs: Tensors, outputs: Tensors) -> Tensors:
+        """Return the results of the items. Override this in place of `postprocess` if they depend on the inputs too."""
+        return self.postprocess(outputs)
+
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """Process one item as a batch."""
-        part = take_row(self.preprocess(_add_batch_axis(item)), 0)
-        return PostprocessedPart(part, lambda outputs: take_row(self.postprocess(_add_batch_axis(outputs)), 0))
+        inputs = _add_batch_axis(item)
+        part = take_row(self.preprocess(inputs), 0)
+        return PostprocessedPart(part, lambda outputs: take_row(self.merge(inputs, _add_batch_axis(outputs)), 0))
 
 
 class OnePart(Split):
@@ -214,6 +223,11 @@ class PostprocessedPart(OnePart):
 def take_row(batch: Tensors, row: int) -> dict[str, Array]:
     """Return one row of a batch as views, which are arrays even if the row is a scalar."""
     return {name: np.asarray(values)[row, ...] for name, values in batch.items()}
+
+
+def slice_rows(batch: Tensors, first: int, count: int) -> Tensors:
+    """Return some consecutive rows of a batch as views."""
+    return {name: values[first : first + count] for name, values in batch.items()}
 
 
 def _add_batch_axis(tensors: Tensors) -> Tensors:

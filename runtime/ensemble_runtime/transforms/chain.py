@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config.transforms.base import ItemSpec, is_member_output
 from ensemble_runtime.transforms.base import (
     WAIT,
+    Array,
     BatchTransform,
     ItemTooLargeError,
     MemberPart,
@@ -52,6 +54,8 @@ class _Node:
     state: _State = _State.OPEN
     issued: int = 0
     added: int = 0
+    member_outputs: dict[str, Array] = field(default_factory=dict)
+    """If its transform keeps the outputs: those of single members, which bypass the transform."""
 
     @property
     def share(self) -> float:
@@ -97,6 +101,10 @@ class Chain:
         self._batch_transforms = [transform for transform in transforms if isinstance(transform, BatchTransform)]
         self.is_batched = len(self._batch_transforms) == len(transforms)
         """Whether `preprocess` and `postprocess` may be used."""
+        self.reads_members = any(transform.options.reads_members for transform in transforms)
+        """Whether the outputs of every row must include each member's own."""
+        self.keeps_outputs = [transform.options.keeps_outputs(transform.context.parts) for transform in transforms]
+        """For each transform, the result of `TransformOptions.keeps_outputs`."""
 
     def estimate_memory(self, item: Tensors, wanted: frozenset[str]) -> int:
         """Return the peak bytes of an item, which are within the first transform's memory budget."""
@@ -137,23 +145,29 @@ class Chain:
 
     def preprocess(self, inputs: Tensors) -> Tensors:
         """Return the rows for a batch of items, if the chain `is_batched`."""
+        return self.list_step_inputs(inputs)[-1]
+
+    def list_step_inputs(self, inputs: Tensors) -> list[Tensors]:
+        """Return the inputs of each transform for a batch of items, followed by the rows; see `preprocess`."""
         rows = count_rows(inputs)
+        steps = [inputs]
         for transform in self._batch_transforms:
             name = _name(transform)
             with convert_errors(name, is_reading_item=True):
-                parts = transform.preprocess(inputs)
-            inputs = conform_tensors(name, parts, transform.context.parts.inputs, rows)
-        check_row_lengths(inputs, self.row_signature.inputs)
-        return inputs
+                parts = transform.preprocess(steps[-1])
+            steps.append(conform_tensors(name, parts, transform.context.parts.inputs, rows))
+        check_row_lengths(steps[-1], self.row_signature.inputs)
+        return steps
 
-    def postprocess(self, outputs: Tensors) -> Tensors:
-        """Return the results for the combined outputs of a batch of rows, if the chain `is_batched`."""
+    def postprocess(self, outputs: Tensors, steps: Sequence[Tensors] = ()) -> Tensors:
+        """Return the results for the outputs of a batch of rows. `steps` is the result of `list_step_inputs`."""
         rows = count_rows(outputs)
-        for transform in reversed(self._batch_transforms):
+        for depth, transform in reversed(list(enumerate(self._batch_transforms))):
             name = _name(transform)
+            bypassing = _select_member_outputs(outputs) if depth and self.keeps_outputs[depth] else {}
             with convert_errors(name):
-                results = transform.postprocess(outputs)
-            outputs = conform_tensors(name, results, transform.context.items.outputs, rows)
+                results = transform.merge(steps[depth], outputs) if steps else transform.postprocess(outputs)
+            outputs = {**conform_tensors(name, results, transform.context.items.outputs, rows), **bypassing}
         return outputs
 
 
@@ -170,8 +184,11 @@ class ItemRun:
         self._chain = chain
         self._wanted = [wanted]
         """By depth: the outputs to compute."""
-        for transform in chain.transforms[:-1]:
-            self._wanted.append(transform.select_part_outputs(self._wanted[-1]))
+        for depth, transform in enumerate(chain.transforms):
+            own = self._select_own_outputs(depth)
+            self._wanted.append(transform.select_part_outputs(own) | (self._wanted[depth] - own))
+        self.needs_members = any(map(is_member_output, self._wanted[-1]))
+        """Whether the outputs of its rows must include each member's own."""
         self._counts = [1] * len(chain.transforms)
         self._open: list[_Node] = []
         self._next_row: Row | None = None
@@ -219,10 +236,17 @@ class ItemRun:
         self._pass_to_split(origin, views)
         return partial(self._count_added, origin.node)
 
+    def _select_own_outputs(self, depth: int) -> frozenset[str]:
+        """Return the outputs that a transform computes, as opposed to those that bypass it."""
+        wanted = self._wanted[depth]
+        if not self._chain.keeps_outputs[depth]:
+            return wanted
+        return frozenset(name for name in wanted if not is_member_output(name))
+
     def _split(self, depth: int, item: Tensors, origin: Origin | None) -> None:
         transform = self._chain.transforms[depth]
         with convert_errors(_name(transform), is_reading_item=True):
-            split = transform.split(item, self._wanted[depth])
+            split = transform.split(item, self._select_own_outputs(depth))
             self._counts[depth] = max(self._counts[depth], int(split.count))
             self._open.append(_Node(depth, split, iter(split.parts()), origin))
 
@@ -262,6 +286,8 @@ class ItemRun:
 
     def _pass_to_split(self, origin: Origin, outputs: Tensors) -> None:
         node = origin.node
+        if self.needs_members and self._chain.keeps_outputs[node.depth]:
+            node.member_outputs = {name: values.copy() for name, values in _select_member_outputs(outputs).items()}
         with convert_errors(_name(self._chain.transforms[node.depth])):
             node.split.add(origin.index, outputs)
 
@@ -287,8 +313,9 @@ class ItemRun:
         transform = self._chain.transforms[node.depth]
         with convert_errors(_name(transform)):
             result = node.split.finish()
-        specs = [spec for spec in transform.context.items.outputs if spec.name in self._wanted[node.depth]]
-        result = conform_tensors(_name(transform), result, specs)
+        if node.member_outputs:
+            result = {**result, **node.member_outputs}
+        result = conform_tensors(_name(transform), result, self._list_result_specs(node.depth, result))
         if node.origin is None:
             self.result = result
             self.progress = 1.0
@@ -296,9 +323,24 @@ class ItemRun:
         skipped = 1 - node.issued / max(1, node.split.count)
         self.progress = min(1.0, self.progress + node.share * max(0.0, skipped))
         parent = node.origin.node
-        with convert_errors(_name(self._chain.transforms[parent.depth])):
-            parent.split.add(node.origin.index, result)
+        self._pass_to_split(node.origin, result)
         parent.added += 1
+
+    def _list_result_specs(self, depth: int, result: Tensors) -> list[ItemSpec]:
+        """Return the wanted outputs of a transform. A member that missed a quorum's deadline has none."""
+        wanted = self._wanted[depth]
+        declared = {spec.name: spec for spec in self._chain.transforms[depth].context.items.outputs}
+        specs = [spec for name, spec in declared.items() if name in wanted]
+        for name in wanted:
+            if is_member_output(name) and name in result:
+                # A member's embedding may be narrower than the combined one.
+                changes = {"name": name, "shape": (-1,) * np.ndim(result[name])}
+                specs.append(declared[name.partition("@")[0]].model_copy(update=changes))
+        return specs
+
+
+def _select_member_outputs(outputs: Tensors) -> dict[str, Array]:
+    return {name: values for name, values in outputs.items() if is_member_output(name)}
 
 
 def count_rows(batch: Tensors) -> int:

@@ -152,8 +152,9 @@ def _stack(tensors: Sequence[Tensors]) -> Tensors:
 
 
 def _check_batch(chain: Chain, items: Sequence[Tensors], traces: Sequence[_Trace]) -> None:
-    rows = chain.preprocess(_stack(items))
-    results = chain.postprocess(_stack([trace.outputs[0] for trace in traces]))
+    steps = chain.list_step_inputs(_stack(items))
+    rows = steps[-1]
+    results = chain.postprocess(_stack([trace.outputs[0] for trace in traces]), steps)
     for position, alone in enumerate(traces):
         has_same_row = _is_close(take_row(rows, position), alone.rows[0])
         has_same_result = _is_close(take_row(results, position), alone.result)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ensemble_runtime.config import OutputKind
-from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.tables.synthetic_tables import make_synthetic_rows
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.chain import Chain
@@ -45,7 +45,11 @@ def make_row_outputs(chain: Chain, row: Tensors, random: np.random.Generator) ->
         if declared == -1
     ]
     outputs = chain.row_signature.outputs
-    return {spec.name: _make_output(spec, _fill_shape(spec, lengths or [1]), random) for spec in outputs}
+    combined = {spec.name: _make_output(spec, _fill_shape(spec, lengths or [1]), random) for spec in outputs}
+    readers = [transform for transform in chain.transforms if transform.options.reads_members]
+    members = readers[0].context.members if readers else ()
+    own = {format_member_output(name, member): values for name, values in combined.items() for member in members}
+    return combined | own
 
 
 def _fill_shape(spec: ItemSpec, lengths: Sequence[int]) -> tuple[int, ...]:

@@ -22,7 +22,7 @@ from ensemble_runtime.combine.rules.base import (
     member_shares,
 )
 from ensemble_runtime.config import Combination, Predictions, RuntimeConfig
-from ensemble_runtime.config.rules import LABEL_RULE, RULES, installed_rules, is_installed
+from ensemble_runtime.config.rules import LABEL_RULE, RULES, TRANSFORM_RULE, installed_rules, is_installed
 from ensemble_runtime.errors import ManifestError
 
 COMBINATION_MODEL = "/stacking"
@@ -53,7 +53,8 @@ def check_rules(config: RuntimeConfig) -> None:
     Raises:
         ManifestError: See `load_rule`.
     """
-    load_rule(config.combination.rule, "combination.rule")
+    if config.combination.rule != TRANSFORM_RULE:
+        load_rule(config.combination.rule, "combination.rule")
     for i, spec in enumerate(config.outputs):
         if spec.rule is not None:
             load_rule(spec.rule, f"outputs[{i}].rule")

@@ -17,6 +17,16 @@ from ensemble_runtime.config.member import TensorSpec
 _MediaType = Annotated[str, StringConstraints(pattern=r"^[a-z]+/[a-z0-9.+*-]+$", max_length=128)]
 
 
+def format_member_output(output: str, member: str) -> str:
+    """Return the name of one member's own values of an output, as requests and transforms spell it."""
+    return f"{output}@{member}"
+
+
+def is_member_output(name: str) -> bool:
+    """Return whether a name is a result of `format_member_output`."""
+    return "@" in name
+
+
 class ItemSpec(TensorSpec):
     """One input or output of an item, without the batch axis. It is not stored in rows, so it may be large."""
 
@@ -109,12 +119,23 @@ class TransformOptions(Schema):
     @property
     def names_members(self) -> bool:
         """Whether the implementation reads `context.members`. A change of `shadow` then restarts the server."""
+        return self.reads_members
+
+    @property
+    def reads_members(self) -> bool:
+        """Whether the outputs of every part include each member's own, as ``OUTPUT@MEMBER``."""
         return False
+
+    def returns_members(self, parts: ItemSignature) -> bool:
+        """Return whether the result of an item has each ``OUTPUT@MEMBER`` that is wanted.
+
+        If that holds for all transforms, requests can ask for the members' outputs and their disagreement.
+        """
+        return self.keeps_outputs(parts)
 
     def keeps_outputs(self, parts: ItemSignature) -> bool:
         """Return whether an item is always one part, and its result is that part's outputs, unchanged.
 
-        If all transforms keep the outputs, the server does not call them to merge, and requests can ask for the
-        members' outputs and their disagreement.
+        If all transforms keep the outputs, the server does not call them to merge.
         """
         return False

@@ -51,6 +51,10 @@ class FlipOptions(TransformOptions):
                 _check_other_output(spec, dimensions)
         return parts
 
+    def returns_members(self, parts: ItemSignature) -> bool:
+        """See `TransformOptions.returns_members`."""
+        return True
+
 
 def _check_other_output(spec: ItemSpec, dimensions: int) -> None:
     """Reject an output that is not a map, but may depend on positions, such as keypoints or a smaller feature map."""

@@ -25,6 +25,7 @@ class PythonOptions(TransformOptions):
         None, min_length=1, max_length=64, description="The outputs of an item. Default: those of its parts."
     )
     batched: bool = Field(False, description="The class is a `BatchTransform`.")
+    member_outputs: bool = Field(False, description="The class also gets each member's outputs, as `OUTPUT@MEMBER`.")
     parameters: dict[str, Any] = Field({}, description="Values that the class reads from `self.options.parameters`.")
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
@@ -45,4 +46,9 @@ class PythonOptions(TransformOptions):
     @property
     def names_members(self) -> bool:
         """See `TransformOptions.names_members`."""
-        return not self.batched
+        return self.member_outputs or not self.batched
+
+    @property
+    def reads_members(self) -> bool:
+        """See `TransformOptions.reads_members`."""
+        return self.member_outputs

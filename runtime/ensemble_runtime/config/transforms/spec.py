@@ -10,7 +10,7 @@ from pydantic import Field, StringConstraints, ValidationError, WithJsonSchema
 
 from ensemble_runtime.config.base import Name, ObjectName, Schema, Sha256, optional
 from ensemble_runtime.config.combination import Combination, FieldError
-from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
+from ensemble_runtime.config.member import Member, ModelSource, Pin, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import request_inputs
@@ -18,6 +18,7 @@ from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, Tra
 from ensemble_runtime.config.transforms.padding import check_padding
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
+from ensemble_runtime.versions.pins import MAX_PINS
 
 MAX_TRANSFORMS = 8
 BUDGET_BODIES = 4
@@ -39,11 +40,22 @@ class TransformFile(Schema):
     secret_name: ObjectName | None = optional(
         "In a cluster, a Secret whose keys become environment variables for the download."
     )
+    trained_with: tuple[Pin, ...] | None = optional(
+        "For code, the version of Python and the packages that it needs, as in `model.trainedWith`.",
+        min_length=1,
+        max_length=MAX_PINS,
+    )
 
     @property
     def source(self) -> ModelSource:
         """The file in the form in which models are fetched."""
-        return ModelSource(uri=self.uri, format=FILE_FORMAT, sha256=self.sha256, secret_name=self.secret_name)
+        return ModelSource(
+            uri=self.uri,
+            format=FILE_FORMAT,
+            sha256=self.sha256,
+            secret_name=self.secret_name,
+            trained_with=self.trained_with,
+        )
 
 
 class TransformSpec(Schema):
@@ -60,7 +72,8 @@ class TransformSpec(Schema):
     )
     allow_pickle: bool | None = optional("Permit files whose loading can run code from the file.")
     allow_code: bool | None = optional(
-        "Permit type Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`."
+        "Permit the types Python and Functions, which run a file's code. A cluster also needs the Helm value "
+        "`allowCustomCode`."
     )
 
     def parse_options(self) -> TransformOptions:
@@ -144,6 +157,12 @@ def keeps_outputs(ensemble: Transformable) -> bool:
     return all(transform.parse_options().keeps_outputs(parts) for transform, parts in steps)
 
 
+def can_return_members(ensemble: Transformable) -> bool:
+    """Return whether requests can ask for the members' own results and their disagreement."""
+    steps = zip(ensemble.transforms or (), derive_signatures(ensemble)[1:], strict=True)
+    return all(transform.parse_options().returns_members(parts) for transform, parts in steps)
+
+
 def count_transform_workers(transforms: Sequence[TransformSpec] | None, serving: Serving) -> int:
     """Return the number of transform workers. Each serves one gateway."""
     if not transforms:
@@ -190,6 +209,17 @@ def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
             message = f"got {transform.type}, expected Letterbox last, which fills the inputs with `paddingOf`"
             yield ("transforms", index), message
             return
+    yield from _check_member_readers(ensemble)
+
+
+def _check_member_readers(ensemble: Transformable) -> Iterator[FieldError]:
+    """Yield an error if a transform needs the members' outputs, and a later one does not pass them on."""
+    options = [transform.parse_options() for transform in ensemble.transforms or ()]
+    has_reader = False
+    for index, parts in enumerate(derive_signatures(ensemble)[1:]):
+        if has_reader and not options[index].returns_members(parts):
+            yield ("transforms", index), "it merges the outputs, but an earlier transform reads those of each member"
+        has_reader = has_reader or options[index].reads_members
 
 
 def _check_transform(transform: TransformSpec) -> Iterator[FieldError]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ensemble_runtime.config.fusion import expand_fused_groups
+from ensemble_runtime.config.outputs import compared_output
+from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import TaskResult
-from ensemble_runtime.dispatch.stage.tasks import Chunk
-from ensemble_runtime.shm.transform_channel import Merge
+from ensemble_runtime.dispatch.stage.tasks import Chunk, Task
+from ensemble_runtime.shm.transform_channel import Merge, Start
 from ensemble_runtime.transforms.base import Array
 
 _MAX_INLINE_BYTES = 2**22
@@ -25,6 +27,7 @@ def derive_row_options(chunk: Chunk, now: float, *, overtakes: bool) -> RequestO
         age=now - job.arrival,
         trace=None if job.has_sent_rows else job.options.trace,  # a trace follows one lease
         outputs=None,
+        individually=job.options.individually or chunk.needs_members,
     )
     if chunk.member is None:
         return options
@@ -35,13 +38,35 @@ def derive_row_options(chunk: Chunk, now: float, *, overtakes: bool) -> RequestO
 def describe_outputs(chunk: Chunk) -> Merge:
     """Return the command with which a worker reads the outputs of a predicted chunk."""
     lease = chunk.lease
+    config = chunk.task.job.pipeline.config
     shapes = []
-    for index, spec in enumerate(chunk.task.job.pipeline.config.outputs):
+    for index, spec in enumerate(config.outputs):
         if chunk.member is None:
             shapes.append(lease.output(index).shape[1:])
         else:
             shapes.append(() if spec.is_derived else lease.member_output(chunk.member, index).shape[1:])
-    return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member)
+    member_shapes = {}
+    for member in config.members if chunk.needs_members and chunk.member is None else ():
+        if not member.shadow and member.name not in chunk.missing:
+            own = [lease.member_output(member.name, index) for index in range(len(config.outputs))]
+            member_shapes[member.name] = tuple(values.shape[1:] for values in own)
+    return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member, member_shapes)
+
+
+def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool) -> Start:
+    """Return the command that begins a task. Unless the gateway reads them itself, it names the members' outputs."""
+    job = task.job
+    options = job.options
+    start = Start(task.number, task.inputs, job.wanted, max_rows, options.request_id)
+    if keeps_outputs or not (options.individually or options.disagreement):
+        return start
+    config = job.pipeline.config
+    weights = {member.name: member.weight for member in config.members if not member.shadow}
+    names = set(job.wanted) if options.individually else set()
+    if options.disagreement:
+        names.add(config.outputs[compared_output(config.outputs) or 0].name)
+    wanted = job.wanted | {format_member_output(name, member) for name in names for member in weights}
+    return start._replace(wanted=wanted, weights=weights if options.disagreement else None)
 
 
 def has_large_result(chunk: Chunk) -> bool:

@@ -6,13 +6,16 @@ import math
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.transforms.base import Array, Tensors, take_row
+from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX
+from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_row
 
 _FILE_LENGTH = struct.Struct("<I")
 
@@ -28,6 +31,22 @@ class TaskResult:
     member_outputs: dict[str, Tensors] = field(default_factory=dict)
     disagreement: dict[str, NDArray[np.float32]] = field(default_factory=dict)
     """One value for each item, also if there is only one."""
+
+    @staticmethod
+    def from_worker(result: Tensors) -> TaskResult:
+        """Sort the tensors of a `Finished` by their names."""
+        outputs: dict[str, Array] = {}
+        member_outputs: dict[str, Any] = {}
+        disagreement = {}
+        for name, values in result.items():
+            output, _, member = name.partition("@")
+            if member:
+                member_outputs.setdefault(member, {})[output] = values
+            elif name.startswith(SIGNAL_PREFIX) and name.removeprefix(SIGNAL_PREFIX) in SIGNALS:
+                disagreement[name.removeprefix(SIGNAL_PREFIX)] = values
+            else:
+                outputs[name] = values
+        return TaskResult(outputs, member_outputs, disagreement)
 
     @property
     def size(self) -> int:
@@ -100,7 +119,7 @@ class ItemLease:
         if self._is_batched and self.rows <= self.task_items:
             return [tensors]
         if self._is_batched:
-            return [_slice_rows(tensors, first, self.task_items) for first in range(0, self.rows, self.task_items)]
+            return [slice_rows(tensors, first, self.task_items) for first in range(0, self.rows, self.task_items)]
         return [take_row(tensors, item) | {name: files[name][item] for name in files} for item in range(self.rows)]
 
     def output(self, index: int) -> Sequence[Array] | Array:
@@ -110,13 +129,13 @@ class ItemLease:
         return _join_slices(values) if self._is_batched else values
 
     def member_output(self, member: str, index: int) -> Sequence[Array] | Array:
-        """Like `output`, for one member. The transforms must keep the outputs."""
+        """Like `output`, for one member."""
         name = self._signature.outputs[index].name
         values = [result.member_outputs[member][name] for result in self._list_results()]
         return _join_slices(values) if self._is_batched else values
 
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
-        """See `port.Lease.disagreement`. The transforms must keep the outputs."""
+        """See `port.Lease.disagreement`."""
         signals = [result.disagreement for result in self._list_results()]
         return {name: np.concatenate([signal[name] for signal in signals]) for name in signals[0]}
 
@@ -129,10 +148,6 @@ class ItemLease:
 
     def _list_results(self) -> list[TaskResult]:
         return [self.results[item] for item in sorted(self.results)]
-
-
-def _slice_rows(tensors: Tensors, first: int, count: int) -> Tensors:
-    return {name: values[first : first + count] for name, values in tensors.items()}
 
 
 def _join_slices(slices: Sequence[Array]) -> Array:

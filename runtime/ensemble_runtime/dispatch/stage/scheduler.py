@@ -22,6 +22,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     copy_result,
     derive_row_options,
     describe_outputs,
+    describe_start,
     has_large_result,
     record_unknown_categories,
 )
@@ -43,7 +44,6 @@ from ensemble_runtime.shm.transform_channel import (
     Merged,
     Offer,
     Reply,
-    Start,
 )
 from ensemble_runtime.shm.transform_link import TransformLink
 from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
@@ -172,7 +172,7 @@ class StageScheduler:
         if self._admission is not None and task.memory_bytes is None:
             worker.send(Estimate(task.number, task.inputs, job.wanted))
         else:
-            worker.send(Start(task.number, task.inputs, job.wanted, self._max_offer_rows, job.options.request_id))
+            worker.send(describe_start(task, self._max_offer_rows, keeps_outputs=self._keeps_outputs))
 
     def _finish_task(self, task: Task, result: TaskResult) -> None:
         job = task.job
@@ -294,7 +294,7 @@ class StageScheduler:
             rows = offer.rows if self._is_batched else min(offer.rows, self._window.count_allowed_rows(task, now))
             if not rows:
                 continue
-            chunk = Chunk(task, task.job.pipeline.lease(rows, offer.shapes), offer.member)
+            chunk = Chunk(task, task.job.pipeline.lease(rows, offer.shapes), offer.member, offer.needs_members)
             del self._offers[task]
             task.chunks.append(chunk)
             self._window.add(chunk)
@@ -313,6 +313,7 @@ class StageScheduler:
     def _handle_outcome(self, chunk: Chunk, outcome: Outcome) -> None:
         task = chunk.task
         chunk.state = ChunkState.PREDICTED
+        chunk.missing = outcome.missing
         self._window.record_activity(task, self._loop.time())
         self._request_step()
         if not outcome.answered:
@@ -388,7 +389,7 @@ class StageScheduler:
                 self._release_chunk(task.chunks[0])
                 self._set_progress(task, reply.progress)
             case Finished() if reply.result is not None:
-                self._finish_task(task, TaskResult(reply.result))
+                self._finish_task(task, TaskResult.from_worker(reply.result))
             case Failed():
                 verdict = _VERDICTS.get(type(reply.error), Verdict.TRANSFORM_FAILED)
                 self._fail_task(task, verdict, str(reply.error), reply.item)

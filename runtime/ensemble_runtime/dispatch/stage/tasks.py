@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any
@@ -126,4 +126,8 @@ class Chunk:
     lease: Any
     member: str | None
     """The only member that predicts them; None for all."""
+    needs_members: bool = False
+    """See `Offer.needs_members`."""
     state: ChunkState = ChunkState.FILLING
+    missing: Collection[str] = ()
+    """The members that are not in its outcome."""

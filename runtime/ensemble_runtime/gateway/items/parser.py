@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import can_return_members
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.columns import Field
@@ -58,7 +58,7 @@ class ItemParser(RequestParser):
         self._default_outputs = {spec.name: i for i, spec in enumerate(signature.outputs) if not spec.on_request}
         self._file_inputs = frozenset(spec.name for spec in signature.inputs if spec.media_types)
         self._file_outputs = frozenset(spec.name for spec in signature.outputs if spec.is_file)
-        self._keeps_outputs = keeps_outputs(config)
+        self._can_return_members = can_return_members(config)
         self._value_inputs = [index for index, spec in enumerate(signature.inputs) if not spec.media_types]
         self._value_decoder = FieldDecoder([signature.inputs[index] for index in self._value_inputs], max_rows)
         self.accepts_files = bool(self._file_inputs)
@@ -206,7 +206,7 @@ class ItemParser(RequestParser):
     def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
         choices = super()._parse_outputs(document, parameters)
         for choice in choices:
-            if (choice.member or choice.signal) and not self._keeps_outputs:
+            if (choice.member or choice.signal) and not self._can_return_members:
                 raise bad_request(
                     f"outputs: '{choice.name}' is not available, because the ensemble's transforms merge only the "
                     "combined outputs; request no member outputs and no disagreement"

@@ -13,7 +13,7 @@ from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.config.example_requests import list_configuration_examples
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import can_return_members
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 
@@ -108,7 +108,7 @@ def _list_transform_parameters(config: RuntimeConfig) -> dict[str, str]:
         "timeout_ms": f"{config.serving.timeout_ms:.9g}",
         "max_body_bytes": str(config.serving.max_body_mib << 20),
     }
-    if not keeps_outputs(config):
+    if not can_return_members(config):
         parameters["return_members"] = "false"
         parameters["disagreement"] = "false"
     return parameters

@@ -16,7 +16,7 @@ from ensemble_runtime.config.example_requests import (
 )
 from ensemble_runtime.config.labels import LABEL_PARAMETER, list_labels, list_optional_labels
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import can_return_members
 from ensemble_runtime.gateway.protocol.v1 import BASE64_KEY
 
 Document = dict[str, Any]
@@ -204,7 +204,7 @@ def _schemas(config: RuntimeConfig) -> Document:
     input_schemas += [_files_schema(spec) for spec in signature.inputs if spec.media_types]
     inputs = {"type": "array", "minItems": len(signature.inputs), "items": {"oneOf": input_schemas}}
     output_names = [spec.name for spec in signature.outputs]
-    if keeps_outputs(config):
+    if can_return_members(config):
         suffixes = ("", *(f"@{member.name}" for member in config.members if not member.shadow))
         output_names = [name + suffix for name in output_names for suffix in suffixes]
         output_names += [f"disagreement.{signal}" for signal in SIGNALS]

@@ -7,10 +7,11 @@ from itertools import combinations
 
 import numpy as np
 
-from ensemble_runtime.config import Combination, OutputKind, Rule, TensorSpec
+from ensemble_runtime.config import Combination, OutputKind, Predictions, Rule, TensorSpec
+from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.flips import FlipOptions
 from ensemble_runtime.config.transforms.spatial import Axes, find_map_axes, get_box_frame
-from ensemble_runtime.members.postprocess import to_unit_length
+from ensemble_runtime.members.postprocess import log_probabilities, softmax, to_unit_length
 from ensemble_runtime.transforms.base import Array, Part, Split, Tensors, Transform, TransformContext
 from ensemble_runtime.transforms.vision.averaging import Averaging, add_derived_outputs, select_sources
 from ensemble_runtime.vision.box_fusion import DEFAULT_IOU_THRESHOLD, fuse_boxes
@@ -35,7 +36,11 @@ class Flips(Transform[FlipOptions]):
 
     def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
         """See `Transform.select_part_outputs`."""
-        return select_sources(self.context.parts.outputs, wanted)
+        outputs = self.context.parts.outputs
+        selected: set[str] = set()
+        for suffix, names in _group_by_member(wanted).items():
+            selected.update(name + suffix for name in select_sources(outputs, names))
+        return frozenset(selected)
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`."""
@@ -49,19 +54,22 @@ class _FlipSplit(Split):
         self.count = len(transform.flips)
         self._transform = transform
         self._item = item
-        self._wanted = wanted
+        self._wanted = _group_by_member(wanted)
         name, axes = next(iter(transform.image_axes.items()))
         size = [item[name].shape[axis] for axis in axes]
         combination = transform.context.combination
-        sources = transform.select_part_outputs(wanted)
+        specs = {spec.name: spec for spec in transform.context.parts.outputs}
         self._mergers: dict[str, _Mean | _FusedBoxes] = {}
-        for spec in transform.context.parts.outputs:
-            if spec.name not in sources:
-                continue
+        self._logits: set[str] = set()
+        """The outputs of single members that are logits. They are averaged as probabilities, like the combined ones."""
+        for name in transform.select_part_outputs(wanted):
+            spec = specs[name.partition("@")[0]]
             if spec.kind is OutputKind.DETECTION:
-                self._mergers[spec.name] = _FusedBoxes(get_box_frame(spec) or size, combination.of(spec))
+                self._mergers[name] = _FusedBoxes(get_box_frame(spec) or size, combination.of(spec))
             else:
-                self._mergers[spec.name] = _Mean(spec, transform.map_axes[spec.name], combination)
+                self._mergers[name] = _Mean(spec, transform.map_axes[spec.name], combination)
+            if is_member_output(name) and combination.of(spec).predictions is Predictions.LOGITS:
+                self._logits.add(name)
 
     def parts(self) -> Iterator[Part]:
         image_axes = self._transform.image_axes
@@ -69,12 +77,36 @@ class _FlipSplit(Split):
             yield {name: _flip_array(values, image_axes.get(name), flip) for name, values in self._item.items()}
 
     def add(self, index: int, outputs: Tensors) -> None:
+        for name in self._mergers.keys() - outputs.keys():  # the member has missed a quorum's deadline
+            self._wanted.pop(_get_member_suffix(name), None)
+            del self._mergers[name]
         for name, merger in self._mergers.items():
-            merger.add(self._transform.flips[index], outputs[name])
+            values = softmax(outputs[name]) if name in self._logits else outputs[name]
+            merger.add(self._transform.flips[index], values)
 
     def finish(self) -> Tensors:
-        sources = {name: merger.finish() for name, merger in self._mergers.items()}
-        return add_derived_outputs(self._transform.context.items.outputs, self._wanted, sources)
+        specs = self._transform.context.items.outputs
+        results = {}
+        for suffix, wanted in self._wanted.items():
+            sources = {name: self._mergers[name + suffix].finish() for name in select_sources(specs, wanted)}
+            for name, values in add_derived_outputs(specs, wanted, sources).items():
+                results[name + suffix] = log_probabilities(values) if name + suffix in self._logits else values
+        return results
+
+
+def _get_member_suffix(name: str) -> str:
+    """Return ``@MEMBER`` for a member's own output, and the empty string for a combined one."""
+    _, separator, member = name.partition("@")
+    return separator + member
+
+
+def _group_by_member(names: frozenset[str]) -> dict[str, frozenset[str]]:
+    """Return the names of outputs without their member, by `_get_member_suffix`."""
+    groups: dict[str, frozenset[str]] = {}
+    for name in names:
+        suffix = _get_member_suffix(name)
+        groups[suffix] = groups.get(suffix, frozenset()) | {name.removesuffix(suffix)}
+    return groups
 
 
 def _flip_array(values: Array, spatial_axes: Axes | None, flip: Flip) -> Array:

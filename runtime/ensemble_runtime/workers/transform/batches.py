@@ -22,7 +22,7 @@ from ensemble_runtime.shm.transform_channel import (
     Shapes,
     Start,
 )
-from ensemble_runtime.transforms.base import InvalidItemError, Tensors
+from ensemble_runtime.transforms.base import InvalidItemError, Tensors, slice_rows
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -35,8 +35,8 @@ class BatchRunner:
         self._session = session
         self._keeps_outputs = keeps_outputs
         self._waiting: queue.SimpleQueue[list[Start | Drop]] = queue.SimpleQueue()
-        self._rows: dict[int, Tensors] = {}
-        """The rows of each task that has been preprocessed and has not ended."""
+        self._steps: dict[int, list[Tensors]] = {}
+        """The result of `Chain.list_step_inputs` for each task that has been preprocessed and has not ended."""
 
     def handle(self, commands: Sequence[Command]) -> None:
         """Execute commands. Their replies share a frame, so that the members get the rows as one batch."""
@@ -65,16 +65,16 @@ class BatchRunner:
         """End the dropped tasks, and return those to start. Under overload, expired requests then cost nothing."""
         starts = {command.task: command for command in commands if isinstance(command, Start)}
         for task in [command.task for command in commands if isinstance(command, Drop)]:
-            if task in starts or task in self._rows:
+            if task in starts or task in self._steps:
                 starts.pop(task, None)
-                self._rows.pop(task, None)
+                self._steps.pop(task, None)
                 self._session.send(Dropped(task))
         return list(starts.values())
 
     def _preprocess(self, batch: Sequence[Start]) -> list[Reply]:
         try:
             inputs = {name: np.concatenate([start.inputs[name] for start in batch]) for name in batch[0].inputs}
-            rows = self._chain.preprocess(inputs)
+            steps = self._chain.list_step_inputs(inputs)
         except Exception as error:
             if len(batch) == 1:
                 return [self._report_bad_request(batch[0], error)]
@@ -85,8 +85,8 @@ class BatchRunner:
         first = 0
         for start in batch:
             count = count_rows(start.inputs)
-            self._rows[start.task] = {name: values[first : first + count] for name, values in rows.items()}
-            offers.append(Offer(start.task, count, _list_shapes(rows)))
+            self._steps[start.task] = [slice_rows(step, first, count) for step in steps]
+            offers.append(Offer(start.task, count, _list_shapes(steps[-1]), needs_members=self._chain.reads_members))
             first += count
         return offers
 
@@ -118,17 +118,18 @@ class BatchRunner:
     def _move_rows(self, command: Fill | Merge) -> list[Reply]:
         task = command.task
         if isinstance(command, Merge):
-            del self._rows[task]
+            steps = self._steps.pop(task)
             try:
-                return [Merged(task, 1.0), Finished(task, self._chain.postprocess(self._session.copy_outputs(command)))]
+                results = self._chain.postprocess(self._session.copy_outputs(command), steps)
+                return [Merged(task, 1.0), Finished(task, results)]
             except Exception as error:
                 return [self._session.report_failure(task, error)]
-        rows = self._rows[task]
+        rows = self._steps[task][-1]
         for view, values in zip(self._session.view_inputs(command, _list_shapes(rows)), rows.values(), strict=True):
             view[...] = values
         if not self._keeps_outputs:
             return [Filled(task)]
-        del self._rows[task]
+        del self._steps[task]
         return [Filled(task), Finished(task, None)]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -42,6 +42,8 @@ class _Task:
     """Whether a thread is executing its commands, or is about to."""
     run: ItemRun = field(init=False)
     max_rows: int = 1
+    weights: Mapping[str, float] | None = None
+    """See `Start.weights`."""
     offered: list[Row] = field(default_factory=list)
     in_flight: deque[Origin] = field(default_factory=deque)
 
@@ -103,6 +105,7 @@ class ItemRunner:
             case Start():
                 self._session.count_items(1)
                 task.max_rows = command.max_rows
+                task.weights = command.weights
                 with attribute_warnings(command.request_id):
                     task.run = self._chain.start(command.inputs, command.wanted)
             case Fill():
@@ -144,8 +147,14 @@ class ItemRunner:
             raise TransformError("the transforms declare `keeps_outputs`, but an item did not become exactly one row")
         if task.offered:
             member, shapes = task.offered[0].batch_key
-            self._session.send(Offer(task.number, len(task.offered), shapes, member, run.expected_rows))
-        return None if run.result is None else Finished(task.number, run.result)
+            self._session.send(
+                Offer(task.number, len(task.offered), shapes, member, run.expected_rows, run.needs_members)
+            )
+        if run.result is None:
+            return None
+        if task.weights is None:
+            return Finished(task.number, run.result)
+        return Finished(task.number, self._session.add_disagreement(run.result, task.weights))
 
 
 def _release_memory(task: _Task) -> None:

@@ -6,14 +6,20 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import cast
 
+import numpy as np
+
+from ensemble_runtime.combine.disagreement import SIGNALS, output_disagreement
+from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.sizes import row_stride
+from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.rings import view_packed_rows
 from ensemble_runtime.shm.transform_channel import (
+    SIGNAL_PREFIX,
     Command,
     Failed,
     Fill,
@@ -92,14 +98,29 @@ class WorkerSession:
             if merge.member is None or not spec.is_derived:
                 rows = view_packed_rows(area, row_stride(spec), spec.numpy, shape, merge.base, merge.base, merge.rows)
                 outputs[spec.name] = rows
+        for member, shapes in (merge.member_shapes or {}).items():
+            areas = self._arena.member_outputs[self._members.index(member)]
+            for spec, area, shape in zip(self._arena.config.outputs, areas, shapes, strict=True):
+                rows = view_packed_rows(area, row_stride(spec), spec.numpy, shape, merge.base, merge.base, merge.rows)
+                outputs[format_member_output(spec.name, member)] = rows
         return outputs
+
+    def add_disagreement(self, result: Tensors, weights: Mapping[str, float]) -> Tensors:
+        """Return the result of one item with the signals of its members' disagreement, as ``disagreement.SIGNAL``."""
+        config = self._arena.config
+        spec = config.outputs[compared_output(config.outputs) or 0]
+        present = [member for member in weights if format_member_output(spec.name, member) in result]
+        values = np.stack([result[format_member_output(spec.name, member)][np.newaxis] for member in present])
+        predictions = (config.combination.of(spec) if spec.kind else config.combination).predictions
+        signals = output_disagreement(spec, values, [weights[member] for member in present], predictions)
+        return {**result, **{SIGNAL_PREFIX + name: signals[:, i] for i, name in enumerate(SIGNALS)}}
 
     def count_items(self, items: int) -> None:
         """Count started items."""
         self._increment(self._table.items, items)
 
     def report_failure(self, task: int, error: Exception) -> Failed:
-        """Count an error, log it unless the item caused it, and return the reply that ends its task."""
+        """Count an error, log it unless a transform has rejected the item, and return the reply that ends its task."""
         self._increment(self._table.errors, 1)
         # A transform's own subclass could not be unpickled in the gateway.
         kind: type[EnsembleError] = TransformError
