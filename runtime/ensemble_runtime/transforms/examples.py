@@ -26,10 +26,16 @@ def make_example_item(chain: Chain, seed: int = 0) -> Tensors | None:
         return example
     if any(spec.is_file for spec in chain.signature.inputs):
         return None
-    random = np.random.default_rng(seed)
+    return make_synthetic_inputs(chain.signature.inputs, np.random.default_rng(seed), first.context.example_shape)
+
+
+def make_synthetic_inputs(
+    specs: Sequence[ItemSpec], random: np.random.Generator, example_shape: Sequence[int] | None = None
+) -> Tensors:
+    """Return synthetic values for some inputs of one item. `example_shape` has their variable dimensions."""
     item = {}
-    for spec in chain.signature.inputs:
-        lengths = first.context.example_shape or (min(_DEFAULT_LENGTH, spec.max_length),)
+    for spec in specs:
+        lengths = example_shape or (min(_DEFAULT_LENGTH, spec.max_length),)
         shape = (1, *_fill_shape(spec, lengths))
         rows = make_synthetic_rows(shape, np.dtype(spec.numpy), random, spec.examples, spec.column_types)
         item[spec.name] = rows[0, ...]
