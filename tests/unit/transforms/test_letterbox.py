@@ -141,3 +141,20 @@ def test_manifest_that_would_misplace_outputs_is_rejected(change: Any, message: 
     change(spec)
     with pytest.raises(ValidationError, match=message):
         EnsembleSpec.model_validate(spec)
+
+
+@pytest.mark.parametrize("transforms", [["Photo"], ["Letterbox"], ["Photo", "Letterbox", "Flips"], ["Photo", "Flips"]])
+@pytest.mark.parametrize("shape", [(4,), (2, 3)])
+def test_other_inputs_reach_the_members_unchanged(transforms: list[str], shape: tuple[int, ...]) -> None:
+    metadata = {"name": "details", "datatype": "FP32", "shape": shape}
+    chain = build_chain({name: {} for name in transforms}, [metadata, declare_image(8, 8, 3)], [SCORES])
+    details = np.arange(np.prod(shape), dtype=np.float32).reshape(shape)
+    seen = []
+
+    def predict(rows: Any) -> Any:
+        seen.extend(rows["details"].tolist())
+        return {"scores": np.ones((len(rows["details"]), 3), np.float32)}
+
+    chain.run({"image": draw_red_box(8, 4, (0, 0, 8, 4)), "details": details}, predict)
+    assert seen == [details.tolist()] * (2 if "Flips" in transforms else 1)
+    assert chain.transforms[0].make_example().keys() == {"image", "details"}

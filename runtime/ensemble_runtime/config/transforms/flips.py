@@ -8,7 +8,14 @@ from pydantic import Field
 
 from ensemble_runtime.config.base import OutputKind
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
-from ensemble_runtime.config.transforms.spatial import Axes, Channels, check_averageable, find_input_axes, find_map_axes
+from ensemble_runtime.config.transforms.spatial import (
+    Axes,
+    Channels,
+    check_averageable,
+    find_input_axes,
+    find_map_axes,
+    is_metadata,
+)
 
 
 class FlipOptions(TransformOptions):
@@ -26,8 +33,9 @@ class FlipOptions(TransformOptions):
     channels: Channels | None = Field(None, description="The position of the channels. Default: from the shape.")
 
     def find_image_axes(self, parts: ItemSignature) -> dict[str, Axes]:
-        """Return the spatial axes of the inputs that are flipped. Vectors and scalars are not."""
-        images = [spec for spec in parts.inputs if len(spec.shape) > 1] or parts.inputs
+        """Return the spatial axes of the inputs that are flipped. Vectors, scalars and other metadata are not."""
+        arrays = [spec for spec in parts.inputs if len(spec.shape) > 1]
+        images = [spec for spec in arrays if not is_metadata(spec)] or arrays or parts.inputs
         return {spec.name: find_input_axes(spec, self.channels) for spec in images}
 
     def find_input_size(self, parts: ItemSignature) -> tuple[int, ...]:

@@ -14,6 +14,7 @@ from ensemble_runtime.config.transforms.spatial import (
     DEFAULT_MAX_OUTPUT_ELEMENTS,
     MAP_ELEMENT_BYTES,
     MAX_SIDE,
+    add_passed_inputs,
     with_pixel_boxes,
     with_variable_size,
 )
@@ -94,7 +95,7 @@ class LetterboxOptions(TransformOptions):
                 outputs.append(with_pixel_boxes(spec))
             else:
                 outputs.append(with_variable_size(spec, maps[spec.name]) if spec.name in maps else spec)
-        return ItemSignature((image,), tuple(outputs))
+        return ItemSignature(add_passed_inputs(image, _list_passed_inputs(parts)), tuple(outputs))
 
     def estimate_item_bytes(self, parts: ItemSignature) -> int:
         """See `TransformOptions.estimate_item_bytes`."""
@@ -107,8 +108,14 @@ class LetterboxOptions(TransformOptions):
 
 
 def list_images(parts: ItemSignature) -> list[ItemSpec]:
-    """Return the inputs that receive the image."""
-    return [spec for spec in parts.inputs if spec.padding_of is None]
+    """Return the inputs that receive the image. If none has three axes, all do, so that the error names one."""
+    inputs = [spec for spec in parts.inputs if spec.padding_of is None]
+    return [spec for spec in inputs if len(spec.shape) == 3] or inputs
+
+
+def _list_passed_inputs(parts: ItemSignature) -> list[ItemSpec]:
+    images = list_images(parts)
+    return [spec for spec in parts.inputs if spec.padding_of is None and spec not in images]
 
 
 def has_padding_inputs(parts: ItemSignature) -> bool:

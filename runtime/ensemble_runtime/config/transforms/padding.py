@@ -27,12 +27,12 @@ def find_image_axes(spec: TensorSpec) -> Axes:
 
 
 def find_maps(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]) -> dict[str, Axes]:
-    """Return the spatial axes of the outputs that have values for each pixel. The first input is an image.
+    """Return the spatial axes of the outputs that have values for each pixel of the first image.
 
     Raises:
-        ValueError: It is not, or a mask does not have two dimensions.
+        ValueError: No input is an image, or a mask does not have two dimensions.
     """
-    image = inputs[0]
+    image = next((spec for spec in inputs if len(spec.shape) == 3), inputs[0])
     size = [image.shape[axis] for axis in find_image_axes(image)]
     maps = {}
     for spec in outputs:

@@ -15,8 +15,10 @@ from ensemble_runtime.config.transforms.spatial import (
     MAP_ELEMENT_BYTES,
     MAX_SIDE,
     Axes,
+    add_passed_inputs,
     find_map_axes,
     get_box_frame,
+    is_metadata,
     with_pixel_boxes,
     with_variable_size,
 )
@@ -121,6 +123,7 @@ class PhotoOptions(TransformOptions):
 
     def estimate_item_bytes(self, parts: ItemSignature) -> int:
         """See `TransformOptions.estimate_item_bytes`."""
+        parts = keep_photo_inputs(parts)
         decoding_bytes = _DECODING_BYTES_PER_PIXEL * self.max_pixels
         is_resized = parts.inputs[0].fixed or self.longest_side is not None
         if not is_resized:
@@ -142,7 +145,8 @@ class PhotoOptions(TransformOptions):
         """Return the least size at which a file may be decoded, or None if it is decoded in full."""
         if not self.reduced_decoding or not file.is_jpeg:
             return None
-        sizes = [self.get_resize(spec.name).find_size(file.size, self.get_layout(spec)) for spec in parts.inputs]
+        images = keep_photo_inputs(parts).inputs
+        sizes = [self.get_resize(spec.name).find_size(file.size, self.get_layout(spec)) for spec in images]
         width = _REDUCING_GAP * max(width for width, _ in sizes)
         height = _REDUCING_GAP * max(height for _, height in sizes)
         can_halve = 2 * width <= file.size[0] and 2 * height <= file.size[1]
@@ -150,6 +154,9 @@ class PhotoOptions(TransformOptions):
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
+        all_inputs = parts.inputs
+        parts = keep_photo_inputs(parts)
+        passed = [spec for spec in all_inputs if spec not in parts.inputs]
         self._check_resize_names(parts)
         uses_opencv = any(resize.interpolation is Interpolation.OPENCV_LINEAR for resize in self.resize)
         if uses_opencv and self.reduced_decoding:
@@ -163,7 +170,8 @@ class PhotoOptions(TransformOptions):
             max_length=MAX_SIDE,
             media_types=MEDIA_TYPES,
         )
-        return ItemSignature((photo,), tuple(self._derive_output(spec, parts) for spec in parts.outputs))
+        outputs = tuple(self._derive_output(spec, parts) for spec in parts.outputs)
+        return ItemSignature(add_passed_inputs(photo, passed), outputs)
 
     def keeps_outputs(self, parts: ItemSignature) -> bool:
         """See `TransformOptions.keeps_outputs`."""
@@ -222,8 +230,7 @@ def get_photo_layout(spec: ItemSpec) -> ImageLayout:
         ValueError: The input cannot hold a photo.
     """
     layout = infer_layout(spec.shape, None)
-    holds_pixels = spec.datatype is Datatype.UINT8 or spec.datatype.fractions
-    if layout is None or not holds_pixels or spec.media_types or (layout.height == -1) != (layout.width == -1):
+    if layout is None or not _can_hold_photo(spec):
         raise ValueError(
             f"input '{spec.name}': got {spec.datatype} {list(spec.shape)}, expected UINT8 or floats with 1 or 3 "
             "channels, and a fixed or a variable height and width"
@@ -231,9 +238,36 @@ def get_photo_layout(spec: ItemSpec) -> ImageLayout:
     return layout
 
 
+def _can_hold_photo(spec: ItemSpec) -> bool:
+    layout = infer_layout(spec.shape, None)
+    holds_pixels = spec.datatype is Datatype.UINT8 or spec.datatype.fractions
+    if layout is None or not holds_pixels or spec.media_types:
+        return False
+    return (layout.height == -1) == (layout.width == -1)
+
+
+def keep_photo_inputs(parts: ItemSignature) -> ItemSignature:
+    """Return the signature with only the inputs that a photo fills. Clients send the others beside it.
+
+    An input with a channel axis is an image. So is a large square vector or matrix of the main image's element type.
+    If no input can hold a photo, all are kept, so that `get_photo_layout` reports why.
+    """
+    candidates = list(filter(_can_hold_photo, parts.inputs))
+    if not candidates:
+        return parts
+    main = max(candidates, key=lambda spec: (len(spec.shape), not is_metadata(spec)))
+    images = []
+    for spec in candidates:
+        has_channels = len(spec.shape) == 3
+        is_grayscale = not is_metadata(spec) and spec.datatype.fractions == main.datatype.fractions
+        if spec is main or has_channels or is_grayscale:
+            images.append(spec)
+    return replace(parts, inputs=tuple(images))
+
+
 def find_photo_maps(parts: ItemSignature) -> dict[str, Axes]:
     """Return the spatial axes of the outputs that are resized to the photo."""
-    layout = get_photo_layout(parts.inputs[0])
+    layout = get_photo_layout(keep_photo_inputs(parts).inputs[0])
     maps = {}
     for spec in parts.outputs:
         axes = find_map_axes(spec, parts.outputs, (layout.height, layout.width))

@@ -19,6 +19,8 @@ MAP_ELEMENT_BYTES = 4
 """Maps are resized and blended in FP32."""
 
 _MAX_COLOR_CHANNELS = 4
+_MIN_GRAY_SIDE = 16
+"""Beside an image, a smaller vector or matrix is metadata, although 4 or 9 numbers would fill a square."""
 _PLAIN_KINDS = (None, OutputKind.REGRESSION, OutputKind.VARIANCE)
 
 
@@ -45,6 +47,28 @@ def find_input_axes(spec: ItemSpec, channels: Channels | None) -> Axes:
     if (channels or _infer_channels(spec)) is Channels.FIRST:
         return tuple(range(1, rank))
     return tuple(range(rank - 1))
+
+
+def is_metadata(spec: TensorSpec) -> bool:
+    """Return whether an input beside an image holds other data, and is no grayscale image without a channel axis."""
+    if spec.text or spec.columns:
+        return True
+    if len(spec.shape) == 1:
+        return spec.shape[0] < _MIN_GRAY_SIDE**2
+    if len(spec.shape) == 2:
+        return any(0 < side < _MIN_GRAY_SIDE for side in spec.shape)
+    return not spec.shape
+
+
+def add_passed_inputs(image: ItemSpec, passed: Sequence[ItemSpec]) -> tuple[ItemSpec, ...]:
+    """Return the inputs of an item: its image, and then those that reach the members unchanged.
+
+    Raises:
+        ValueError: One of those has the image's name.
+    """
+    if any(spec.name == image.name for spec in passed):
+        raise ValueError(f"input '{image.name}' is not an image, but requests send the image by this name; rename it")
+    return (image, *passed)
 
 
 def _infer_channels(spec: TensorSpec) -> Channels:

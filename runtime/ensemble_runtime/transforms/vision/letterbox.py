@@ -19,6 +19,7 @@ from ensemble_runtime.transforms.base import (
     Transform,
     TransformContext,
 )
+from ensemble_runtime.transforms.examples import make_synthetic_inputs
 from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
 from ensemble_runtime.vision.geometry import map_boxes
 from ensemble_runtime.vision.linear_resize import resize_linear
@@ -49,7 +50,7 @@ def fit_photo(height: int, width: int, canvas: Canvas) -> PaddedImage:
 
 
 class Letterbox(Transform[LetterboxOptions]):
-    """Turns an image into one part, with a letterboxed copy for each image input."""
+    """Turns an image into one part, with a letterboxed copy for each image input. Other inputs pass through."""
 
     def __init__(self, options: LetterboxOptions, context: TransformContext) -> None:
         super().__init__(options, context)
@@ -70,7 +71,8 @@ class Letterbox(Transform[LetterboxOptions]):
         height, width, _ = photo.shape
         self._check_limits(height, width, wanted)
         fitted = {name: fit_photo(height, width, canvas) for name, canvas in self._canvases.items()}
-        part = {spec.name: self._fill_input(spec, photo, fitted[spec.name]) for spec in self._images}
+        part = {name: values for name, values in item.items() if name != self._name}
+        part |= {spec.name: self._fill_input(spec, photo, fitted[spec.name]) for spec in self._images}
         for spec in self.context.parts.inputs:
             if spec.padding_of is not None:
                 part[spec.name] = np.array(fitted[spec.padding_of].padding, np.int32)
@@ -79,7 +81,9 @@ class Letterbox(Transform[LetterboxOptions]):
 
     def make_example(self) -> Tensors:
         """Return a full HD image."""
-        return {self._name: np.random.default_rng(0).integers(0, 256, _EXAMPLE_SHAPE, np.uint8)}
+        random = np.random.default_rng(0)
+        image = random.integers(0, 256, _EXAMPLE_SHAPE, np.uint8)
+        return {self._name: image, **make_synthetic_inputs(self.context.items.inputs[1:], random)}
 
     def restore(self, outputs: Tensors, image: PaddedImage, size: tuple[int, int], wanted: frozenset[str]) -> Tensors:
         """Return the wanted outputs in the pixels of a photo of this height and width, which `image` shows."""

@@ -8,7 +8,7 @@ from io import BytesIO
 import numpy as np
 from PIL import Image
 
-from ensemble_runtime.config.transforms.photo import PhotoOptions
+from ensemble_runtime.config.transforms.photo import PhotoOptions, keep_photo_inputs
 from ensemble_runtime.config.transforms.spatial import MAX_SIDE
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import (
@@ -20,6 +20,7 @@ from ensemble_runtime.transforms.base import (
     Transform,
     TransformContext,
 )
+from ensemble_runtime.transforms.examples import make_synthetic_inputs
 from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
 from ensemble_runtime.vision.image_files import Box, ImageFile, Size
 from ensemble_runtime.vision.image_formats import open_request_image
@@ -32,14 +33,14 @@ _EXAMPLE_NOISE = 4
 
 
 class Photo(Transform[PhotoOptions]):
-    """Turns a photo into one part, with an image for each input."""
+    """Turns a photo into one part, with an image for each input that is one. Other inputs pass through."""
 
     default_example_shape = (1080, 1920)
 
     def __init__(self, options: PhotoOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         self._name = context.items.inputs[0].name
-        self._layouts = {spec.name: options.get_layout(spec) for spec in context.parts.inputs}
+        self._layouts = {spec.name: options.get_layout(spec) for spec in keep_photo_inputs(context.parts).inputs}
         self._resizes = {name: options.get_resize(name) for name in self._layouts}
         self._outputs = PhotoOutputs(context)
 
@@ -50,17 +51,18 @@ class Photo(Transform[PhotoOptions]):
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`. The limits are checked before any pixel is decoded."""
         content = item[self._name]
+        passed = {name: values for name, values in item.items() if name != self._name}
         if content.ndim > 1:
             height, width, _ = content.shape
             placements = self._place_inputs((width, height), wanted)
             part = self._fill_inputs(Image.fromarray(content), None, placements)
-            return self._make_split(part, (width, height), placements, wanted)
+            return self._make_split({**passed, **part}, (width, height), placements, wanted)
         try:
             with open_request_image(content.tobytes(), self._name) as file:
                 placements = self._place_inputs(file.size, wanted)
                 image, reduced_area = self._decode(file)
                 part = self._fill_inputs(image, reduced_area, placements)
-                return self._make_split(part, file.size, placements, wanted)
+                return self._make_split({**passed, **part}, file.size, placements, wanted)
         except DataError as error:
             if isinstance(error.__cause__, Image.DecompressionBombError):
                 raise ItemTooLargeError(self._format_pixel_error("too many")) from None
@@ -77,7 +79,8 @@ class Photo(Transform[PhotoOptions]):
         grain = _EXAMPLE_NOISE * random.standard_normal((height, width, 1), np.float32)
         file = BytesIO()
         Image.fromarray((smooth + grain).clip(0, 255).astype(np.uint8)).save(file, "JPEG", quality=_EXAMPLE_QUALITY)
-        return {self._name: np.frombuffer(file.getvalue(), np.uint8)}
+        passed = make_synthetic_inputs(self.context.items.inputs[1:], random)
+        return {self._name: np.frombuffer(file.getvalue(), np.uint8), **passed}
 
     def _make_split(self, part: Tensors, size: Size, placements: dict[str, Placement], wanted: frozenset[str]) -> Split:
         placement = next(iter(placements.values()))

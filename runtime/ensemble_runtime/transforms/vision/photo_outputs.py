@@ -9,7 +9,7 @@ import numpy as np
 
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.outputs import source_index
-from ensemble_runtime.config.transforms.photo import find_photo_maps
+from ensemble_runtime.config.transforms.photo import find_photo_maps, keep_photo_inputs
 from ensemble_runtime.config.transforms.spatial import Axes, get_box_frame
 from ensemble_runtime.members.labels import make_derivation
 from ensemble_runtime.transforms.base import Array, Tensors, TransformContext
@@ -31,7 +31,7 @@ class PhotoOutputs:
         """The source of each map that is derived again from resized probabilities, which keeps its edges smooth."""
         outputs = context.parts.outputs
         # With an input of variable size, a map is about as large as the photo already.
-        is_enlarged = context.parts.inputs[0].fixed
+        is_enlarged = keep_photo_inputs(context.parts).inputs[0].fixed
         for spec in outputs:
             if spec.name in self._map_axes and spec.is_derived and spec.rule is None and (is_enlarged or spec.fixed):
                 source = outputs[source_index(spec, outputs)]
