@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
@@ -225,6 +226,10 @@ def _graph_input_indices(names: Sequence[str], inputs: Specs) -> list[int]:
         return [index for index, name in enumerate(manifest_names) if name in names]
     if len(names) == len(manifest_names) and not set(names) & set(manifest_names):
         return list(range(len(manifest_names)))
+    # For members of several sizes, `init` names the inputs like image_224x224, and the graphs' own input is `image`.
+    sized = [index for index, name in enumerate(manifest_names) if re.fullmatch(r"image_\d+x\d+(_\d+)?", name)]
+    if list(names) == ["image"] and len(sized) == 1:
+        return sized
     raise ModelInvalidError(
         f"the graph's inputs are {', '.join(names)}; the manifest's inputs are {', '.join(manifest_names)}: "
         "give the graph's inputs the same names"
