@@ -35,11 +35,12 @@ class InspectedModel(DescribedModel):
         """Return the model with other fields in its sample."""
         return self.model_copy(update={"sample": self.sample.model_copy(update=changes)})
 
-    def with_input(self, tensor: TensorSignature) -> InspectedModel:
-        """Return the model as it appears behind a preprocessor with this input."""
-        signature = self.signature.model_copy(update={"inputs": (tensor,)})
+    def with_input(self, tensor: TensorSignature, passed: Sequence[TensorSignature] = ()) -> InspectedModel:
+        """Return the model as it appears behind a preprocessor with this input, which the `passed` ones bypass."""
+        inputs = (tensor, *passed)
+        signature = self.signature.model_copy(update={"inputs": inputs})
         model = self.model_copy(update={"signature": signature})
-        return model.with_sample(inputs=(tensor.shape,), max_length=None)
+        return model.with_sample(inputs=tuple(each.shape for each in inputs), max_length=None)
 
     def format_inputs(self) -> str:
         """Return the names, datatypes and row shapes of the inputs, for messages."""

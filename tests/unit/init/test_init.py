@@ -193,6 +193,14 @@ def test_differing_tensor_names_are_mapped() -> None:
     assert found.overrides[0] == MemberOverrides()
 
 
+def test_inputs_are_united_if_members_take_different_subsets() -> None:
+    scores = output("y", 3, sums=True)
+    models = [model("a", scores, x=(2, 4)), model("b", scores, x=(2, 4), z=(3,)), model("c", scores, x=(2, 4), w=(5,))]
+    signature = infer_signature(models)
+    assert [(tensor.name, tensor.shape) for tensor in signature.inputs] == [("x", (2, 4)), ("z", (3,)), ("w", (5,))]
+    assert [overrides.columns for overrides in signature.overrides] == [("x",), ("x", "z"), ("x", "w")]
+
+
 def test_fixed_dimension_and_smallest_max_length_win() -> None:
     scores_output = output("y", 3, sums=True)
     assert infer_signature(
@@ -209,7 +217,7 @@ def test_fixed_dimension_and_smallest_max_length_win() -> None:
     [
         (model("odd", output("y", 3, sums=True), x=(5,)), "odd takes 'x' of shape [5], but a takes 'x' of shape [4]"),
         (model("odd", output("y", 4, sums=True)), "odd returns 'y' of shape [4], but a returns 'y' of shape [3]"),
-        (model("odd", output("y", 3, sums=True), x=(4,), z=(1,)), "odd takes 2 inputs, but a takes 1"),
+        (model("odd", output("y", 3, sums=True), w=(4,), z=(1,)), "odd takes 2 inputs, but a takes 1"),
         (
             model("odd", output("y", 3, lowest=0.2, highest=0.9)),
             "odd: 'y' has values from 0 to 1 that do not sum to 1",

@@ -46,7 +46,21 @@ def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
             f"{option}: expected models with one input of shape [N], but {models[0].file} takes {names}"
         )
     if has_column_inputs and any(len(model.inputs) > 1 for model in models):
-        return _infer_column_inputs(models, hints, decisions)
+        return _unite_inputs(models, hints, decisions)
+    return _infer_tensor_inputs(models, hints, decisions)
+
+
+def _infer_tensor_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
+    """Match the models' inputs, whose names may differ. If they do not match, unite them by name."""
+    names = [{tensor.name for tensor in model.inputs} for model in models]
+    most_names = max(names, key=len)
+    are_related = all(own & most_names for own in names)  # otherwise, nothing shows which inputs correspond
+    try:
+        _match_inputs(models, Decisions())  # a failed attempt must not report its guesses
+    except ModelInvalidError:
+        if are_related:
+            return _unite_inputs(models, hints, decisions)
+        raise
     return _match_inputs(models, decisions)
 
 
@@ -120,8 +134,8 @@ def _require_shared_vocabulary(models: Sequence[InspectedModel]) -> None:
         require_equal(models, names, lambda listed: f"takes {listed}", remedy)
 
 
-def _infer_column_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
-    """Unite the inputs of models that have one input per column, as scikit-learn pipelines do."""
+def _unite_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
+    """Unite the models' inputs by name. A scikit-learn pipeline has one for each column."""
     by_name = [{str(x.name): x for x in model.inputs} for model in models]
     names = list(dict.fromkeys(name for own in by_name for name in own))
     in_table = dict(zip(names, match_columns(names, hints.table), strict=True)) if hints.table else {}

@@ -13,8 +13,9 @@ from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.evidence import NO_HINTS, Hints, InspectedModel
 from ensemblectl.init.preprocessing.image_graph import ImageGraph
 from ensemblectl.init.preprocessing.photos import add_photo_transform
-from ensemblectl.init.signature import EnsembleSignature, infer_precision, infer_signature
+from ensemblectl.init.signature import EnsembleSignature, MemberOverrides, infer_precision, infer_signature
 
+_GRAPH_OUTPUT = "pixels"
 _REMEDY = "write a `prepare` graph, or pass --normalize if a bilinear resize of the whole image will do"
 
 
@@ -37,18 +38,62 @@ def infer_image_signature(
     channels = 1 if is_gray else 3
     graphs = tuple(replace(graph, image_channels=channels) for graph in graphs)
     pixels = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, channels))
-    inferred = infer_signature([model.with_input(pixels) for model in models], hints)
+    with_pixels = [model.with_input(pixels, _list_passed_inputs(model)) for model in models]
+    # A table of paths serves only to verify the manifest.
+    inferred = infer_signature(with_pixels, replace(hints, table={}))
     comment = "any size up to maxLength" if size == -1 else "shape [-1, -1, 3] accepts any size"
     image = replace(
         inferred.inputs[0], comment="grayscale from 0 to 255" if is_gray else f"RGB from 0 to 255; {comment}"
     )
-    overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
-    signature = replace(inferred, inputs=(image,), overrides=overrides)
+    overrides = tuple(map(_complete_overrides, inferred.overrides, models))
+    signature = replace(inferred, inputs=(image, *inferred.inputs[1:]), overrides=overrides)
     if size == -1:
         signature, graphs = add_photo_transform(signature, graphs)
     for model, graph in zip(models, graphs, strict=True):
         _check_against_published(model, graph, signature.decisions)
     return signature, graphs
+
+
+def _complete_overrides(overrides: MemberOverrides, model: InspectedModel) -> MemberOverrides:
+    """Add what depends on the model's own image input, which the inference did not see."""
+    inputs = dict(overrides.inputs)
+    if len(model.inputs) > 1:
+        inputs[_GRAPH_OUTPUT] = str(_find_image_input(model).name)
+    return replace(overrides, inputs=inputs, precision=infer_precision(model))
+
+
+def _find_image_input(model: InspectedModel) -> TensorSignature:
+    """Return the input that takes the image.
+
+    Raises:
+        ModelInvalidError: No input takes RGB or grayscale images, or several do.
+    """
+    images = []
+    for tensor in model.inputs:
+        row = (tensor.shape or ())[1:]
+        is_float = str(tensor.datatype or Datatype.FP32).startswith("FP")
+        if is_float and len(row) == 3 and {row[0], row[2]} & {1, 3}:
+            images.append(tensor)
+    if len(images) != 1:
+        raise ModelInvalidError(
+            f"{model.file}: --image requires a model with one float input of shape [channels, height, width] "
+            f"or [height, width, channels], with 1 or 3 channels; this one takes {model.format_inputs()}"
+        )
+    return images[0]
+
+
+def _list_passed_inputs(model: InspectedModel) -> list[TensorSignature]:
+    """Return the inputs that clients send beside the image.
+
+    Raises:
+        ModelInvalidError: One has the name of the preprocessing graph's input or output.
+    """
+    image = _find_image_input(model)
+    passed = [tensor for tensor in model.inputs if tensor != image]
+    for tensor in passed:
+        if tensor.name in ("image", _GRAPH_OUTPUT):
+            raise ModelInvalidError(f"{model.file}: --image needs the name '{tensor.name}' for the image; rename it")
+    return passed
 
 
 def _check_against_published(model: InspectedModel, graph: ImageGraph, decisions: Decisions) -> None:
@@ -73,16 +118,8 @@ def _choose_model_graph(model: InspectedModel, size: int, normalize: Normalizati
     Raises:
         ModelInvalidError: The model does not accept RGB or grayscale images, or its preprocessing is unknown.
     """
-    shapes = [tensor.shape or () for tensor in model.inputs]
-    row = shapes[0][1:] if len(shapes) == 1 else ()
-    is_float = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
-    outer_sizes = (row[0], row[2]) if len(row) == 3 else ()
-    channels = 3 if 3 in outer_sizes else 1
-    if channels not in outer_sizes or not is_float:
-        raise ModelInvalidError(
-            f"{model.file}: --image requires a model with one float input of shape [channels, height, width] "
-            f"or [height, width, channels], with 1 or 3 channels; this one takes {model.format_inputs()}"
-        )
+    row = (_find_image_input(model).shape or ())[1:]
+    channels = 3 if 3 in (row[0], row[2]) else 1
     channels_last = row[0] != channels
     graph = _choose_graph(model, row[:2] if channels_last else row[1:], size, normalize, channels_last)
     differs_by_channel = any(len(set(values)) > 1 for values in graph.statistics)

@@ -17,6 +17,7 @@ from ensemble_runtime.config.transforms.photo import (
     PhotoOptions,
     Resize,
     find_photo_maps,
+    keep_photo_inputs,
     set_reduced_decoding,
 )
 from ensemble_runtime.config.transforms.spec import derive_signatures
@@ -24,7 +25,7 @@ from ensemblectl.choices import Normalization
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.outputs.labels import derive_output
 from ensemblectl.init.preprocessing.image_graph import ImageGraph
-from ensemblectl.init.signature import EnsembleSignature
+from ensemblectl.init.signature import EnsembleSignature, MemberOverrides
 from ensemblectl.init.tasks import Task
 from ensemblectl.init.tensors import EnsembleTensor
 from ensemblectl.manifest_editor import set_transform
@@ -51,9 +52,11 @@ def add_photo_transform(
     """
     views = list(map(_find_view, graphs))
     names = _name_inputs(views)
-    inputs = tuple(
+    images = [
         EnsembleTensor(name, Datatype.UINT8, (view.height, view.width, view.channels)) for view, name in names.items()
-    )
+    ]
+    passed = signature.inputs[1:]
+    inputs = (*images, *passed)
     options = _declare_options(names)
     masks = _derive_masks(signature.outputs)
     outputs = (*signature.outputs, *masks)
@@ -76,7 +79,8 @@ def add_photo_transform(
         )
     overrides = signature.overrides
     if len(names) > 1:
-        overrides = tuple(replace(own, columns=(names[view],)) for own, view in zip(overrides, views, strict=True))
+        pairs = zip(overrides, views, strict=True)
+        overrides = tuple(_select_image(own, names[view], passed) for own, view in pairs)
     transform: dict[str, object] = {"type": PhotoOptions.type_name}
     if options:
         transform["options"] = options
@@ -84,11 +88,17 @@ def add_photo_transform(
     return with_photos, tuple(replace(graph, resizes=False, image_channels=graph.channels) for graph in graphs)
 
 
+def _select_image(overrides: MemberOverrides, image: str, passed: Sequence[EnsembleTensor]) -> MemberOverrides:
+    """Return the overrides of a member that takes one of several images, beside its other inputs."""
+    taken = overrides.columns or [tensor.name for tensor in passed]
+    return replace(overrides, columns=(image, *(name for name in taken if name != PHOTO_INPUT)))
+
+
 def shrinks_photos(spec: EnsembleSpec) -> bool:
     """Return whether the transform Photo resizes for all inputs, so that reduced decoding would save time."""
     if not spec.transforms or spec.transforms[0].type != PhotoOptions.type_name:
         return False
-    return all(image.fixed for image in derive_signatures(spec)[1].inputs)
+    return all(image.fixed for image in keep_photo_inputs(derive_signatures(spec)[1]).inputs)
 
 
 def enable_reduced_decoding(text: str, spec: EnsembleSpec) -> str:
