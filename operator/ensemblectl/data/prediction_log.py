@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_runtime.config import OutputKind, TensorSpec
+from ensemble_runtime.config import ColumnType, OutputKind, TensorSpec
 from ensemble_runtime.config.prediction_log import (
     format_digest_column,
     format_file_column,
@@ -24,6 +24,7 @@ from ensemble_runtime.config.prediction_log import (
 )
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.util.filesystems import resolve_filesystem, storage_errors
 from ensemblectl.data.files import TextFormat, read_rows
@@ -267,4 +268,6 @@ def to_array(column: pa.ChunkedArray, name: str, spec: TensorSpec) -> NDArray[An
         shape, column = [*shape, *lengths], pc.list_flatten(column)
     if len(shape) != 1 + len(spec.shape) or any(x not in (-1, y) for x, y in zip(spec.shape, shape[1:], strict=True)):
         raise DataError(f"--log: '{name}' has the shape {shape[1:]}, expected {list(spec.shape)} as in the manifest")
+    if ColumnType.TEXT in (spec.column_types or ()):  # not padded, because one text may be very long
+        return np.asarray(column.fill_null(NULL_TEXT).to_numpy(), object).reshape(shape)
     return np.asarray(column.to_numpy(), np.str_ if spec.text else None).reshape(shape)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import threading
 import time
 from collections import deque
@@ -17,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from io import BytesIO
-from itertools import chain
+from itertools import chain, cycle
 from pathlib import Path
 from random import Random
 from secrets import token_hex
@@ -28,7 +29,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import RuntimeConfig, TensorSpec
+from ensemble_runtime.config import ColumnType, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.prediction_log import (
     PredictionLog,
     format_digest_column,
@@ -42,6 +43,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.upload import to_location
+from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 
 OBJECT_BYTES = 256
@@ -79,7 +81,13 @@ class Sample:
 
 def measure_cells(cells: Cells) -> int:
     """Return the memory that a copy of the arrays needs, in bytes."""
-    return sum([cell.nbytes for cell in cells if cell is not None]) + OBJECT_BYTES * (len(cells) + 1)
+    return sum([_measure_array(cell) for cell in cells if cell is not None]) + OBJECT_BYTES * (len(cells) + 1)
+
+
+def _measure_array(values: NDArray[Any]) -> int:
+    if values.dtype.hasobject:  # unpadded texts
+        return values.nbytes + sum(map(sys.getsizeof, values.flat))
+    return values.nbytes
 
 
 def copy_cells(cells: Cells) -> Cells:
@@ -275,11 +283,21 @@ def _to_arrow(tensors: Sequence[NDArray[Any]], spec: TensorSpec) -> pa.Array:
     return _to_nested_lists(tensors, spec)
 
 
+def _to_strings(flat: NDArray[Any], spec: TensorSpec) -> pa.Array:
+    """Decode the elements of a BYTES tensor. In a Text column, the spelling of null becomes null."""
+    texts: list[str | None] = []
+    for element, column_type in zip(flat.tolist(), cycle(spec.column_types or [None])):
+        text = element.decode(errors="replace")
+        is_null = column_type is ColumnType.TEXT and text == NULL_TEXT
+        texts.append(None if is_null else text)
+    return pa.array(texts, pa.string())
+
+
 def _to_nested_lists(tensors: Sequence[NDArray[Any]], spec: TensorSpec) -> pa.Array:
     """Concatenate tensors (rows, *shape), whose shapes may differ, into one level of lists for each dimension."""
     flat = np.concatenate(tensors, axis=0 if spec.fixed else None).ravel() if tensors else np.empty(0, spec.numpy)
     if spec.text:
-        values = pa.array([text.decode(errors="replace") for text in flat.tolist()], pa.string())
+        values = _to_strings(flat, spec)
     else:
         values = pa.array(flat.astype(np.float32) if flat.dtype == np.float16 else flat)  # few readers support FP16
     found = [(sum(map(len, tensors)), *tensors[0].shape[1:])] if spec.fixed and tensors else [x.shape for x in tensors]

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
+from io import BytesIO
 from time import monotonic
 from typing import Any
 
@@ -19,7 +20,7 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
 from ensemble_runtime.tables.csv_tables import read_table
-from ensemble_runtime.tables.parsing import decode_text
+from ensemble_runtime.tables.parsing import decode_lines
 from ensemble_runtime.tables.table_schema import TableSchema
 
 
@@ -49,7 +50,8 @@ def read_first_row(raw: bytes, inputs: Sequence[TensorSpec]) -> dict[str, Any]:
     warnings: list[str] = []
     try:
         schema = TableSchema(inputs, warn=warnings.append)
-        arrays = schema.to_inputs(read_table(decode_text(raw, "table"), "table", warn=warnings.append, schema=schema))
+        text = "".join(decode_lines(BytesIO(raw), "table"))
+        arrays = schema.to_inputs(read_table(text, "table", warn=warnings.append, schema=schema))
     except DataError as error:
         raise bad_request(error.message) from None
     return {"inputs": {name: array[:1].ravel().tolist() for name, array in arrays.items()}, "warnings": warnings}
