@@ -15,12 +15,9 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.tables.batches import read_columns
-from ensemble_runtime.tables.parsing import ignore_warning
-from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.inference import mask_nan_labels, predict
 from ensemblectl.client.unknown_categories import describe_unknown_categories
-from ensemblectl.data.memory import convert_items, open_rows
+from ensemblectl.data.memory import convert_rows
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 
@@ -58,7 +55,7 @@ class Ensemble:
 
     def predict(
         self,
-        rows: ArrayLike | _Items | Mapping[str, ArrayLike | _Items] | DataFrame,
+        rows: ArrayLike | _Items | Mapping[str, ArrayLike | _Items] | Sequence[Mapping[str, Any]] | DataFrame,
         *,
         members: bool = False,
         disagreement: bool = False,
@@ -67,8 +64,8 @@ class Ensemble:
         """Return the outputs by name, with one row for each input row.
 
         Args:
-            rows: An array of shape (rows, ...) for the only input, arrays by input or column name, or a table.
-                For an input that takes files, a list of paths or of `bytes`, or of arrays that may differ in size.
+            rows: An array of shape (rows, ...) for the only input, arrays by input or column name, a list of
+                records, or a table. A file is a path or `bytes`, and a tensor may differ in shape between rows.
             members: Also return each member's outputs, as `OUTPUT@MEMBER`.
             disagreement: Also return the signals `disagreement.*`.
             include: Also return these outputs, which a transform computes only on request.
@@ -81,7 +78,9 @@ class Ensemble:
         """
         if self._server.is_closed:
             raise EnsembleError("the ensemble is closed; call Ensemble.load again")
-        model, inputs, ended = self._server.model, self._to_inputs(rows), threading.Event()
+        model = self._server.model
+        inputs = convert_rows(rows, model.inputs, partial(warnings.warn, stacklevel=2))
+        ended = threading.Event()
 
         def check_ended(*_: float) -> None:
             if ended.is_set():
@@ -109,16 +108,6 @@ class Ensemble:
         if len(nan_rows):
             warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
         return {name: np.asarray(values) for name, values in {**outputs, **labels}.items()}
-
-    def _to_inputs(self, rows: Any) -> Mapping[str, NDArray[Any]]:
-        inputs = self._server.model.inputs
-        if self._server.model.takes_files:
-            return convert_items(rows, inputs)
-        reader = open_rows(rows, inputs[0].name)
-        is_whole_inputs = not hasattr(rows, "columns") and set(reader.names) == {tensor.name for tensor in inputs}
-        warn = ignore_warning if is_whole_inputs else partial(warnings.warn, stacklevel=2)
-        schema = TableSchema(inputs, warn=warn, reports_ignored=False)
-        return schema.to_inputs(read_columns(reader, schema.select(reader)))
 
     def close(self) -> None:
         """Stop the ensemble's processes. They also stop when this object is collected or this process ends."""

@@ -7,7 +7,7 @@ import json
 import math
 import re
 import uuid
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -52,6 +52,7 @@ Rows = slice | NDArray[Any]
 _TARGET_SECONDS = 3.0
 """Predicted duration of all concurrent requests: a tenth of the default timeout, as a safety margin."""
 _MAX_REQUEST_BYTES = 2**24
+_LENGTH_PREFIX_BYTES = 4
 
 ROW_ERROR_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
 """The statuses that one row can cause; a member may fail on a value such as an unknown token."""
@@ -81,22 +82,57 @@ def split_rows(server: ServedModel, arrays: Arrays, rows: int, max_rows: int, co
         return [slice(row, row + 1) for row in range(rows)]
     predicted_rate = server.predicted_rows_per_second
     rows_in_time = max_rows if predicted_rate is None else int(predicted_rate * _TARGET_SECONDS / concurrency)
+    max_rows = min(max_rows, server.max_rows, rows_in_time)
+    max_bytes = _MAX_REQUEST_BYTES
+    if server.max_body_bytes is not None:
+        max_bytes = min(max_bytes, server.max_body_bytes - _JSON_HEADER_BYTES)
+    row_bytes = _measure_rows(arrays, rows)
     groups = _group_by_shape(arrays, rows)
+    if len(groups) == 1:
+        return list(_split_by_size(row_bytes, max_rows, max_bytes))
     requests: list[Rows] = []
-    for indices in groups:
-        row_bytes = sum(getattr(array[indices[0]], "nbytes", 0) for array in arrays.values())
-        size = max(1, min(max_rows, server.max_rows, rows_in_time, _MAX_REQUEST_BYTES // max(row_bytes, 1)))
-        starts = range(0, len(indices), size)
-        if len(groups) == 1:
-            requests += [slice(start, min(start + size, rows)) for start in starts]
-        else:
-            requests += [np.array(indices[start : start + size]) for start in starts]
+    for indices in map(np.array, groups):
+        requests += [indices[part] for part in _split_by_size(row_bytes[indices], max_rows, max_bytes)]
     return requests
+
+
+def _measure_rows(arrays: Arrays, rows: int) -> NDArray[np.int64]:
+    """Return the bytes that each row has in a request."""
+    sizes = np.zeros(rows, np.int64)
+    for array in arrays.values():
+        if is_ragged(array):
+            sizes += [row.nbytes for row in array]
+        elif array.dtype == object:
+            text_bytes = np.fromiter(map(_measure_text, array.ravel().tolist()), np.int64)
+            sizes += text_bytes.reshape(rows, -1).sum(axis=1)
+        else:
+            sizes += array[:1].nbytes
+    return sizes
+
+
+def _measure_text(text: object) -> int:
+    content = text if isinstance(text, bytes) else str(text).encode(errors="replace")
+    return _LENGTH_PREFIX_BYTES + len(content)
+
+
+def _split_by_size(row_bytes: NDArray[np.int64], max_rows: int, max_bytes: int) -> Iterator[slice]:
+    """Yield runs of rows that are within both limits, or else have one row."""
+    start = 0
+    while start < len(row_bytes):
+        totals = row_bytes[start : start + max(1, max_rows)].cumsum()
+        count = max(1, int(np.count_nonzero(totals <= max_bytes)))
+        yield slice(start, start + count)
+        start += count
 
 
 def sends_single_items(server: ServedModel, arrays: Arrays) -> bool:
     """Return whether each row needs a request of its own, because it is a file or its result differs in size."""
-    return server.has_varying_results or any(_is_sent_as_files(tensor, arrays[tensor.name]) for tensor in server.inputs)
+    return server.has_varying_results or sends_files(server, arrays)
+
+
+def sends_files(server: ServedModel, arrays: Arrays) -> bool:
+    """Return whether the rows of an input are files."""
+    return any(_is_sent_as_files(tensor, arrays[tensor.name]) for tensor in server.inputs)
 
 
 def _is_sent_as_files(tensor: TensorMetadata, array: NDArray[Any]) -> bool:
@@ -463,7 +499,7 @@ async def _send_with_retries(connection: Connection, request: bytes, file_output
 def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows], *, allows_ragged: bool) -> InferenceResult:
     """Join the responses, and restore the original row order if the requests were grouped by shape."""
     order = slice(None) if isinstance(parts[0], slice) else np.argsort(np.concatenate([*map(np.asarray, parts)]))
-    return merge_responses(results, lambda name, arrays: _join_rows(name, arrays, allows_ragged=allows_ragged)[order])
+    return merge_responses(results, lambda name, arrays: join_rows(name, arrays, allows_ragged=allows_ragged)[order])
 
 
 def merge_responses(
@@ -482,7 +518,8 @@ def merge_responses(
     return InferenceResult(outputs, parameters, unknown_categories)
 
 
-def _join_rows(name: str, arrays: Sequence[NDArray[Any]], *, allows_ragged: bool) -> NDArray[Any]:
+def join_rows(name: str, arrays: Sequence[NDArray[Any]], *, allows_ragged: bool) -> NDArray[Any]:
+    """Join the batches of an output. If their rows differ in shape, return an array of arrays or raise `DataError`."""
     if len({array.shape[1:] for array in arrays}) == 1:
         return np.concatenate(arrays)
     if not allows_ragged:
@@ -495,7 +532,9 @@ def _join_rows(name: str, arrays: Sequence[NDArray[Any]], *, allows_ragged: bool
 def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[Arrays, NDArray[Any]]:
     """Return the label outputs, masked in the rows whose result is NaN, and the indices of those rows."""
     combined = {name: x for name, x in outputs.items() if (name in specs if specs else "@" not in name)}
-    is_nan = {name: np.isnan(x.reshape(len(x), -1)).any(axis=1) for name, x in combined.items() if x.dtype.kind == "f"}
+    is_nan = {
+        name: np.isnan(x).any(axis=tuple(range(1, x.ndim))) for name, x in combined.items() if x.dtype.kind == "f"
+    }
     rows = np.flatnonzero(np.any(list(is_nan.values()), axis=0)) if is_nan else np.empty(0, np.intp)
     if not len(rows):
         return {}, rows

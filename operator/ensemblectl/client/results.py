@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemblectl.client.inference import Arrays
+from ensemblectl.client.inference import Arrays, is_ragged, join_rows
 from ensemblectl.client.server import ServedModel
 
 BOX_SCORE = 4
@@ -40,19 +40,25 @@ def get_class_name(index: int, classes: Sequence[str]) -> str:
 
 
 def stack_items(name: str, batches: Sequence[NDArray[Any]], server: ServedModel) -> NDArray[Any]:
-    """Join the batches of an output that has one shape, or that holds any number of boxes."""
+    """Join the batches of an output. Boxes are padded; other rows that differ in shape become an array of arrays."""
     if is_detection(name, server):
         most = max(batch.shape[1] for batch in batches)
         batches = [np.pad(batch, ((0, 0), (0, most - batch.shape[1]), (0, 0))) for batch in batches]
-    return np.concatenate(batches)
+    return join_rows(name, batches, allows_ragged=True)
 
 
 def to_lists(outputs: Arrays, server: ServedModel) -> dict[str, Any]:
     """Return each output as nested lists."""
     return {
-        name: [remove_padding(row).tolist() for row in values] if is_detection(name, server) else values.tolist()
+        name: [remove_padding(row).tolist() for row in values] if is_detection(name, server) else list_rows(values)
         for name, values in outputs.items()
     }
+
+
+def list_rows(values: NDArray[Any]) -> list[Any]:
+    """Return an output as nested lists, also if its rows differ in shape."""
+    rows: list[Any] = [row.tolist() for row in values] if is_ragged(values) else values.tolist()
+    return rows
 
 
 def to_box_table(outputs: Arrays, server: ServedModel, names: Sequence[str]) -> tuple[Arrays, Sequence[str]]:

@@ -87,6 +87,11 @@ class ServedModel:
         return any(tensor.media_types for tensor in self.inputs)
 
     @property
+    def takes_only_files(self) -> bool:
+        """Whether all inputs accept files, so that an item needs no table."""
+        return all(tensor.media_types for tensor in self.inputs)
+
+    @property
     def file_outputs(self) -> dict[str, tuple[str, ...]]:
         """The media types of each output that is a file."""
         specs = (spec for spec in self.outputs.values() if isinstance(spec, ItemSpec) and spec.is_file)

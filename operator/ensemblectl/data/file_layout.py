@@ -40,7 +40,8 @@ class Mask:
 def _take_each_file(files: Sequence[DataFile], input_count: int) -> list[Item]:
     if input_count > 1:
         raise DataError(
-            f"--data: the ensemble has {input_count} inputs, and no rule assigns files to them; use the Python API"
+            f"--data: the ensemble has {input_count} inputs, and no rule assigns files to them; pass a table "
+            "with a column of paths for each"
         )
     stems = [file.name.removesuffix(PurePosixPath(file.name).suffix) for file in files]
     counts = Counter([*stems, *(file.name for file, stem in zip(files, stems, strict=True) if file.name != stem)])

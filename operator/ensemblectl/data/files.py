@@ -19,6 +19,9 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.parsing import TextColumns, Warn, no_text_columns
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.installation import suggest_extras
+from ensemblectl.client.files import to_object_array
+from ensemblectl.client.inference import is_ragged
+from ensemblectl.client.results import list_rows
 from ensemblectl.data.column_types import TypedColumn, read_typed_columns
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.listing import list_files
@@ -134,6 +137,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
 
     from ensemble_runtime.util.npz import write_npz
 
+    _check_row_shapes(file, arrays)
     try:
         match file.suffix.lower():
             case ".csv" | ".tsv":
@@ -142,7 +146,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
                 _write_parquet(file, arrays, names)
             case ".json":
                 labels = {"file": list(names)} if names else {}
-                file.write_text(to_json(labels | {name: values.tolist() for name, values in arrays.items()}) + "\n")
+                file.write_text(to_json(labels | {name: list_rows(values) for name, values in arrays.items()}) + "\n")
             case ".jsonl" | ".ndjson":
                 with file.open("w") as lines:
                     lines.writelines(to_json(row) + "\n" for row in _to_records(arrays, names))
@@ -156,17 +160,28 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
         raise DataError(f"{file}: {error.strerror or error}") from error
 
 
+def _check_row_shapes(file: Path, arrays: Arrays) -> None:
+    """Reject rows that differ in shape for a NumPy file, which could hold them only as a pickle."""
+    for name, values in arrays.items():
+        if is_ragged(values) and file.suffix.lower() not in TABLE_SUFFIXES:
+            raise DataError(f"{file}: the shape of output '{name}' differs between rows; use .parquet, .jsonl or .csv")
+
+
 def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]]:
     for i in range(len(next(iter(arrays.values())))):
         yield ({"file": names[i]} if names else {}) | {
-            name: values[i : i + 1].tolist()[0] for name, values in arrays.items()
+            name: list_rows(values[i : i + 1])[0] for name, values in arrays.items()
         }
 
 
 def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str, warn: Warn) -> None:
-    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several. Masked values stay empty."""
+    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several. Masked values stay empty.
+
+    An output whose rows differ in shape, or are empty, has one column of JSON lists.
+    """
     import numpy as np
 
+    arrays = {name: _encode_varying_rows(values) for name, values in arrays.items()}
     columns: list[list[str]] = [["file", *names]] if names else []
     texts = set(range(len(columns)))
     for name, values in arrays.items():
@@ -195,13 +210,20 @@ def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: st
         )
 
 
+def _encode_varying_rows(values: NDArray[Any]) -> NDArray[Any]:
+    has_empty_rows = 0 in values.shape[1:]
+    if is_ragged(values) or has_empty_rows:
+        return to_object_array(map(to_json, list_rows(values)))
+    return values
+
+
 def _write_parquet(file: Path, arrays: Arrays, names: Sequence[str]) -> None:
     """Write one column per output, as lists if a row has several values."""
     arrow, parquet = import_pyarrow()
     columns: dict[str, Any] = {"file": list(names)} if names else {}
     for name, values in arrays.items():
-        if values.ndim > 2 or hasattr(values, "mask"):
-            columns[name] = values.tolist()
+        if values.ndim > 2 or hasattr(values, "mask") or is_ragged(values):
+            columns[name] = list_rows(values)
         else:  # arrays keep their dtype
             columns[name] = values if values.ndim == 1 else list(values)
     parquet.write_table(arrow.table(columns), str(file))

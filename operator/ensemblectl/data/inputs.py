@@ -13,6 +13,7 @@ from ensemblectl.choices import PixelRange
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.files import Sources, TextFormat, read_selected
 from ensemblectl.data.images import ImageFolder
+from ensemblectl.data.path_columns import convert_table
 from ensemblectl.messages import note
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def read_inputs(sources: Sources, server: ServedModel, options: DataOptions) -> 
     parsed = read_selected(sources, schema, options.text_format)
     if isinstance(parsed, ImageFolder):
         return to_inputs(parsed, server, options)
-    return schema.to_inputs(parsed), []
+    return convert_table(schema, server.inputs, parsed), []
 
 
 def to_inputs(parsed: Arrays | ImageFolder, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:

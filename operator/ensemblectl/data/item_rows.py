@@ -26,6 +26,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 _ROWS_PER_ITEM = 4
 _BATCH_ITEMS = 1024
+_BATCH_CHARACTERS = 2**24
 _UNPINNED = "0" * 64
 """Stands in for a model's digest; no model is loaded."""
 
@@ -77,7 +78,7 @@ def _write_batches(items: Arrays, accepts_files: set[str], folder: Path) -> Iter
     total = len(next(iter(items.values())))
     file_inputs = [name for name, values in items.items() if name in accepts_files and holds_files(values)]
     are_single = bool(file_inputs) or any(map(is_ragged, items.values()))
-    size = 1 if are_single else _BATCH_ITEMS
+    size = 1 if are_single else _count_batch_items(items)
     for start in range(0, total, size):
         arrays = {}
         files = {}
@@ -90,6 +91,15 @@ def _write_batches(items: Arrays, accepts_files: set[str], folder: Path) -> Iter
                 arrays[name] = path
         label = name_file(items[file_inputs[0]][start], start) if file_inputs else "--data"
         yield ItemBatch(arrays=arrays, files=files, name=label)
+
+
+def _count_batch_items(items: Arrays) -> int:
+    """Return the size of a batch. In its file, every text is padded to the longest."""
+    item_length = 1
+    for values in items.values():
+        if values.dtype == object:
+            item_length += values[:1].size * max(len(str(text)) for text in values.flat)
+    return max(1, min(_BATCH_ITEMS, _BATCH_CHARACTERS // item_length))
 
 
 def _locate_file(file: FileValue, copy: Path) -> Path:

@@ -1,9 +1,9 @@
-"""Lists the items of an ensemble whose transforms take files, such as photos or scans. No file is read here."""
+"""Lists the items of an ensemble whose transforms take files, such as photos or scans. None of them is read here."""
 
 from __future__ import annotations
 
 import mimetypes
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from io import BytesIO
@@ -14,6 +14,8 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.parsing import ignore_warning
+from ensemble_runtime.tables.table_schema import find_path_columns
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.vision.image_files import open_image
 from ensemble_runtime.vision.image_formats import IMAGE_FORMATS
@@ -25,9 +27,12 @@ from ensemblectl.data.file_layout import FileLayout, Item
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.listing import DataFile, list_files
-from ensemblectl.data.readers.formats import import_pillow, is_table_name
+from ensemblectl.data.readers.formats import TextFormat, import_pillow, is_table_name
+from ensemblectl.data.sources import Source
 from ensemblectl.integration_registry import find_hook, list_hooks
-from ensemblectl.messages import note
+from ensemblectl.messages import format_names, note
+
+_ANY_FILE = "application/octet-stream"
 
 
 def is_item_data(path: Path) -> bool:
@@ -52,7 +57,7 @@ def find_layout(server: ServedModel) -> FileLayout:
 def list_items(
     patterns: Sequence[str], server: ServedModel, options: DataOptions, exclude: str | None = None
 ) -> list[Item] | None:
-    """List the items in files, folders and globs. Return None if the data is sent as tensors instead.
+    """List the items in files, folders and globs. Return None if the data is a table, which may hold paths.
 
     Raises:
         DataError: Nothing matches, an item is incomplete, or an option does not apply to files.
@@ -61,14 +66,17 @@ def list_items(
     if not server.takes_files:
         return None
     accepts_tensors = not any(tensor.media_types and tensor.datatype is Datatype.BYTES for tensor in server.inputs)
-    if accepts_tensors and "-" in patterns:
+    needs_table = not server.takes_only_files
+    expects_table = accepts_tensors or needs_table
+    if expects_table and "-" in patterns:
         return None
     if find_spec("fsspec") is None:
         raise DataError(f"--data: listing files requires fsspec; {suggest_extras('data')}")
     layout = find_layout(server)
     messages: list[str] = []
-    files = list_files(patterns, messages.append, exclude, layout.suffixes)
-    if accepts_tensors and all(is_table_name(file.path) for file in files):
+    files = list_files(patterns, messages.append, exclude, () if needs_table else layout.suffixes)
+    are_tables = all(is_table_name(file.path) for file in files)
+    if are_tables and (expects_table or has_path_column(Source.from_file(files[0]), server, options.text_format)):
         return None
     for message in messages:
         note(message)
@@ -76,9 +84,24 @@ def list_items(
     return layout.group(files, len(server.inputs))
 
 
+def has_path_column(source: Source, server: ServedModel, text_format: TextFormat) -> bool:
+    """Return whether a table has a column of paths for an input. Otherwise, the table may itself be an item."""
+    if not server.takes_files:
+        return False
+    try:
+        with source.open(text_format, ignore_warning) as reader:
+            return bool(find_path_columns(server.inputs, reader, reader.names))
+    except DataError:
+        return False
+
+
 def _check_options(server: ServedModel, options: DataOptions) -> None:
-    if not all(tensor.media_types for tensor in server.inputs):
-        raise DataError(f"--data: '{server.model}' has inputs that are not files; use the Python API")
+    if not server.takes_only_files:
+        names = format_names(tensor.name for tensor in server.inputs if tensor.media_types)
+        raise DataError(
+            f"--data: '{server.model}' has inputs that are not files; pass a .csv, .parquet or .jsonl table with "
+            f"their columns, and with paths in {names}"
+        )
     if options.columns or options.pixels or options.resize:
         raise DataError("--data: the server decodes these files itself; remove --pixels, --resize and --columns")
 
@@ -111,7 +134,8 @@ class ConvertedImage:
 
 
 def _to_accepted_file(file: DataFile, media_types: Sequence[str], max_bytes: int | None) -> ListedFile:
-    if "image/png" not in media_types or "image/*" in media_types or not file.is_image:
+    accepts_any_image = "image/*" in media_types or _ANY_FILE in media_types
+    if "image/png" not in media_types or accepts_any_image or not file.is_image:
         return file
     media_type = _find_media_type(file)
     is_too_large = max_bytes is not None and file.size > max_bytes
@@ -138,6 +162,16 @@ def to_file_inputs(items: Sequence[Item], server: ServedModel) -> dict[str, NDAr
             _to_accepted_file(item.files[index], tensor.media_types, server.max_body_bytes) for item in items
         )
     return inputs
+
+
+def list_table_items(inputs: Mapping[str, NDArray[Any]], server: ServedModel, rows: Sequence[int]) -> list[Item]:
+    """Return the items of a table's rows, which have these numbers. They are named by them, as files may repeat."""
+    columns = [inputs[tensor.name] for tensor in server.inputs if tensor.media_types]
+    items = []
+    for position, row in enumerate(rows):
+        files = tuple(cells[position] for cells in columns if isinstance(cells[position], DataFile))
+        items.append(Item(str(row), str(row), files))
+    return items
 
 
 def to_image_folder(items: Sequence[Item]) -> ImageFolder:

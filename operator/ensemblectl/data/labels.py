@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns, normalize_name
@@ -28,6 +29,7 @@ from ensemblectl.data.files import TextFormat, find_sources, read_rows, read_sel
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import DataOptions, to_inputs
 from ensemblectl.data.items import list_items, to_file_inputs, to_image_folder
+from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.values import fill_gaps
 from ensemblectl.messages import format_names, note
 
@@ -410,7 +412,7 @@ def read_held_out(
     elif isinstance(parsed, ImageFolder):
         inputs, _ = to_inputs(parsed, server, options)
     else:
-        inputs = schema.to_inputs(parsed)
+        inputs = convert_table(schema, server.inputs, parsed)
     arrays, rows = validate_inputs(server, inputs)
     follows_the_item = server.has_varying_results and not server.can_return_members
     if not follows_the_item:  # otherwise only the results show their size
@@ -515,7 +517,13 @@ def has_class_scores(spec: EnsembleSpec, output: TensorSpec) -> bool:
 def _check_size(spec: EnsembleSpec, arrays: Arrays, rows: int) -> None:
     """Check the size of the members' outputs, assuming that a variable axis is no longer than the inputs' longest."""
     longest = max((size for array in arrays.values() for size in getattr(array[0], "shape", ())), default=math.inf)
-    outputs = (x.model_copy(update={"max_length": min(x.max_length, longest)}) for x in spec.outputs)
+    outputs = []
+    for output in spec.outputs:
+        # The limit of a transform's text says nothing about its size.
+        max_bytes = output.max_bytes and min(output.max_bytes, TEXT_BYTES)
+        outputs.append(
+            output.model_copy(update={"max_length": min(output.max_length, longest), "max_bytes": max_bytes})
+        )
     held = rows * len(spec.members) * sum(output.row_bytes for output in outputs)
     if held > MAX_OUTPUT_BYTES:
         most = rows * MAX_OUTPUT_BYTES // held

@@ -74,6 +74,18 @@ def list_files(
     return sorted(named, key=lambda file: (natural_key(file.name), file.name))
 
 
+def find_file(filesystem: Any, path: str, name: str) -> DataFile | None:
+    """Return the file at a path under this name, or None if there is none.
+
+    Raises:
+        StorageError: The location cannot be read.
+    """
+    with storage_errors(name):
+        if not filesystem.isfile(path):
+            return None
+        return _to_file(filesystem, filesystem.info(path), path, name)
+
+
 def _to_file(filesystem: Any, info: Mapping[str, Any], path: str, name: str = "") -> DataFile:
     if name == "-":
         with filesystem.open(path, "rb") as stream:

@@ -1,4 +1,4 @@
-"""Opens the reader for rows that a caller of the Python API passes."""
+"""Converts the rows that a caller of the Python API passes into the inputs of a request."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import TableReader
+from ensemble_runtime.tables.batches import TableReader, read_columns
+from ensemble_runtime.tables.parsing import Warn, ignore_warning
+from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.files import FileValue, to_object_array
 from ensemblectl.client.server import TensorMetadata
+from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.arrays import DataFrameReader, MappingReader
 from ensemblectl.data.readers.arrow_tables import ArrowReader
 from ensemblectl.data.readers.formats import import_pyarrow
+from ensemblectl.data.readers.json_layouts import transpose_records
 
 _SOURCE = "rows"
 
@@ -51,18 +55,35 @@ def _prefer_array(values: Any) -> Any:
     return array if array.dtype.kind in "biuf" else values
 
 
-def convert_items(rows: Any, inputs: Sequence[TensorMetadata]) -> dict[str, NDArray[Any]]:
-    """Return the inputs of an ensemble that takes files, from one list or from lists by input name.
+def convert_rows(rows: Any, inputs: Sequence[TensorMetadata], warn: Warn) -> dict[str, NDArray[Any]]:
+    """Return the inputs for a table, a mapping of columns, a list of records, or the values of the only input.
+
+    Args:
+        rows: A file is a path, which may be relative to the working directory, or its content as `bytes`.
+        inputs: The inputs of a request.
+        warn: Receives a message if columns are taken by position.
 
     Raises:
-        DataError: A file is not in a list, or a list holds both files and arrays.
+        DataError: The rows do not match the inputs, or a file is missing.
     """
-    values = rows if isinstance(rows, Mapping) else {inputs[0].name: rows}
-    file_inputs = {tensor.name for tensor in inputs if tensor.media_types}
-    return {
-        name: _convert_item_list(name, items) if name in file_inputs else np.asarray(items)
-        for name, items in values.items()
-    }
+    is_table = hasattr(rows, "columns")
+    if not is_table:
+        rows = _to_columns(rows, inputs)
+    reader = open_rows(rows, inputs[0].name)
+    is_whole_inputs = not is_table and set(reader.names) == {tensor.name for tensor in inputs}
+    schema = TableSchema(inputs, warn=ignore_warning if is_whole_inputs else warn, reports_ignored=False)
+    return convert_table(schema, inputs, read_columns(reader, schema.select(reader)))
+
+
+def _to_columns(rows: Any, inputs: Sequence[TensorMetadata]) -> dict[str, Any]:
+    is_records = isinstance(rows, list | tuple) and len(rows) > 0 and all(isinstance(row, Mapping) for row in rows)
+    if is_records:
+        rows = transpose_records(rows)
+    columns = dict(rows) if isinstance(rows, Mapping) else {inputs[0].name: rows}
+    for tensor in inputs:
+        if tensor.media_types and tensor.name in columns:
+            columns[tensor.name] = _convert_item_list(tensor.name, columns[tensor.name])
+    return columns
 
 
 def _convert_item_list(name: str, items: Any) -> NDArray[Any]:
@@ -71,12 +92,14 @@ def _convert_item_list(name: str, items: Any) -> NDArray[Any]:
     if isinstance(items, str | bytes | os.PathLike) or not isinstance(items, Iterable):
         raise DataError(f"{_SOURCE}: got one {type(items).__name__} for '{name}', expected a list of items")
     converted = to_object_array(map(_convert_item, items))
-    if len({isinstance(item, np.ndarray) for item in converted}) > 1:
+    if len({isinstance(item, np.ndarray) for item in converted if item is not None}) > 1:
         raise DataError(f"{_SOURCE}: got both files and arrays for '{name}'; pass them in separate calls")
     return converted
 
 
-def _convert_item(item: Any) -> FileValue | NDArray[Any]:
+def _convert_item(item: Any) -> FileValue | NDArray[Any] | None:
+    if item is None or isinstance(item, float):  # a missing value, whose row is reported later
+        return None
     if isinstance(item, str | os.PathLike):
         return Path(item)
     if isinstance(item, bytes | bytearray | memoryview):

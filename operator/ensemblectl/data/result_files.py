@@ -22,13 +22,19 @@ from ensemblectl.data.readers.formats import import_pillow
 Arrays = Mapping[str, NDArray[Any]]
 
 
-def list_large_outputs(server: ServedModel, requested: Sequence[str], *, are_items_files: bool) -> list[str]:
-    """Return those of the requested or else the default outputs that are stored as one file for each item."""
+def list_large_outputs(
+    server: ServedModel, requested: Sequence[str], *, are_items_files: bool, is_table: bool = False
+) -> list[str]:
+    """Return those of the requested or else the default outputs that are stored as one file for each item.
+
+    For a table of paths, an output without a `kind` stays in its row, as it does for any other table.
+    """
     names = []
     for name in requested or server.default_outputs:
         spec = server.outputs[name]
         follows_the_file = are_items_files and not spec.fixed and spec.kind is not OutputKind.DETECTION
-        if name in server.file_outputs or follows_the_file:
+        stays_in_row = is_table and spec.kind is None
+        if name in server.file_outputs or (follows_the_file and not stays_in_row):
             names.append(name)
     return names
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import posixpath
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
+from pathlib import Path
 from typing import IO, Any
 
 from numpy.typing import NDArray
@@ -20,6 +22,7 @@ from ensemble_runtime.tables.parsing import TextColumns, Warn, decode_lines, ign
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.data.listing import DataFile
+from ensemblectl.data.path_columns import Folder, attach_folder
 from ensemblectl.data.readers.arrays import NpyRangeReader, NumpyReader
 from ensemblectl.data.readers.arrow_tables import ParquetReader
 from ensemblectl.data.readers.formats import (
@@ -49,6 +52,8 @@ class Source:
     """Its name in messages, which may hold partition folders and the suffix of its format."""
     open_stream: Callable[[], AbstractContextManager[IO[bytes]]]
     """Returns a seekable stream."""
+    folder: Folder
+    """Where the relative paths in its cells start."""
     partitions: str = ""
     """The relative name whose folders may be Hive partitions."""
     row_groups: Sequence[int] = ()
@@ -58,8 +63,8 @@ class Source:
 
     @classmethod
     def from_bytes(cls, content: bytes, name: str) -> Source:
-        """Describe a file that is in memory."""
-        return cls(name, lambda: io.BytesIO(content))
+        """Describe a file that is in memory. `name` is its local path, if it has one."""
+        return cls(name, lambda: io.BytesIO(content), Folder(str(Path(name).parent.absolute())))
 
     @classmethod
     def from_file(cls, file: DataFile) -> Source:
@@ -70,7 +75,9 @@ class Source:
             with storage_errors(file.name), file.filesystem.open(file.path, "rb") as stream:
                 yield stream
 
-        return cls(file.name, open_stream, file.name)
+        # Standard input is listed as a temporary copy.
+        folder = str(Path.cwd()) if file.name == "-" else posixpath.dirname(file.path)
+        return cls(file.name, open_stream, Folder(folder, file.filesystem), file.name)
 
     @contextmanager
     def open(self, text_format: TextFormat, warn: Warn, *, is_streamed: bool = True) -> Iterator[TableReader]:
@@ -187,7 +194,7 @@ def read_batches(
             return
         selection = select_from(schema, reader)
         for batch in reader.read(selection):
-            yield batch, selection
+            yield replace(batch, columns=attach_folder(batch.columns, selection.paths, source.folder)), selection
 
 
 def read_selected_columns(
@@ -204,7 +211,8 @@ def read_selected_columns(
             if reader.is_sparse and not schema.is_resolved:
                 resolve_schema(schema, sources, text_format)
             if not reader.is_empty:
-                tables.append(read_columns(reader, select_from(schema, reader)))
+                selection = select_from(schema, reader)
+                tables.append(attach_folder(read_columns(reader, selection), selection.paths, source.folder))
     return _join_tables(tables, sources)
 
 

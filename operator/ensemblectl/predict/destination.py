@@ -35,10 +35,11 @@ class ResultDestination:
         included: Sequence[str],
         *,
         has_member_outputs: bool,
+        is_table: bool,
     ) -> None:
         """Check the destination before any request is sent, and raise `DataError` if it does not suit the outputs."""
         requested = server.select_outputs(included) or server.default_outputs
-        large = list_large_outputs(server, requested, are_items_files=bool(items[0].files))
+        large = list_large_outputs(server, requested, are_items_files=bool(items[0].files), is_table=is_table)
         self._server = server
         self._save = save
         self._writer = ResultWriter(server, large)

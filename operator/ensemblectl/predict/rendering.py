@@ -11,6 +11,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.util.formatting import format_number
+from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.results import BOX_CLASS, BOX_SCORE, find_output_spec, get_class_name, remove_padding
 from ensemblectl.client.server import ServedModel
 from ensemblectl.reports.terminal import titled_table
@@ -32,7 +33,8 @@ def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedMode
         if is_summary:
             return str(outputs[name][row])
         classes = server.classes.get(spec.of if spec and spec.of else name.partition("@")[0], ())
-        return format_row(outputs[name][row : row + 1], spec, classes)
+        batch = outputs[name][row][np.newaxis] if is_ragged(outputs[name]) else outputs[name][row : row + 1]
+        return format_row(batch, spec, classes)
 
     total = len(next(iter(outputs.values())))
     rows = [

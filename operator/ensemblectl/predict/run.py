@@ -19,6 +19,7 @@ from ensemblectl.client.inference import (
     mask_nan_labels,
     merge_responses,
     predict,
+    sends_files,
     validate_inputs,
 )
 from ensemblectl.client.results import is_detection, stack_items, to_box_table
@@ -27,7 +28,7 @@ from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.files import STDIN, TABLE_SUFFIXES, find_sources, save_outputs
 from ensemblectl.data.inputs import DataOptions, read_inputs
-from ensemblectl.data.items import list_items, to_file_inputs
+from ensemblectl.data.items import list_items, list_table_items, to_file_inputs
 from ensemblectl.messages import format_names, progress, warn
 from ensemblectl.predict.destination import ResultDestination
 
@@ -82,17 +83,17 @@ def predict_file(address: str, port: int, data: Path, options: PredictOptions) -
     server = resolve_server(address, port)
     items = list_items([str(data)], server, options.reading)
     if items is not None:
-        return _predict_items(server, to_file_inputs(items, server), items, options)
+        return _predict_items(server, to_file_inputs(items, server), items, options, is_table=False)
     arrays, names = read_inputs(find_sources(data), server, options.reading)
-    if server.file_outputs:
+    if _has_item_results(server, arrays):
         inputs, rows = validate_inputs(server, arrays)
-        items = [Item(name, name, ()) for name in names or map(str, range(rows))]
-        return _predict_items(server, inputs, items, options)
+        items = [Item(name, name, ()) for name in names] or list_table_items(inputs, server, range(rows))
+        return _predict_items(server, inputs, items, options, is_table=True)
 
     outputs = server.select_outputs(options.include)
     result = predict_with_progress(server, arrays, options.rows_per_request, options.parameters, outputs)
     for name, values in result.outputs.items():
-        if is_ragged(values):
+        if is_ragged(values) and is_detection(name, server):
             raise DataError(f"data: the shape of output '{name}' differs between rows; use the Python API")
     predictions = _collect(server, result, names, {})
     if options.save is not None:
@@ -100,10 +101,20 @@ def predict_file(address: str, port: int, data: Path, options: PredictOptions) -
     return predictions
 
 
-def _predict_items(server: ServedModel, inputs: Arrays, items: Sequence[Item], options: PredictOptions) -> Predictions:
+def _has_item_results(server: ServedModel, arrays: Arrays) -> bool:
+    """Return whether the rows of a table get files, or the masks or boxes of their own files."""
+    has_masks_or_boxes = any(spec.kind and not spec.fixed for spec in server.outputs.values())
+    return bool(server.file_outputs) or (has_masks_or_boxes and sends_files(server, arrays))
+
+
+def _predict_items(
+    server: ServedModel, inputs: Arrays, items: Sequence[Item], options: PredictOptions, *, is_table: bool
+) -> Predictions:
     """Send each item on its own. Large results are written or summarized as they arrive."""
     has_member_outputs = any(options.parameters.values())
-    destination = ResultDestination(server, items, options.save, options.include, has_member_outputs=has_member_outputs)
+    destination = ResultDestination(
+        server, items, options.save, options.include, has_member_outputs=has_member_outputs, is_table=is_table
+    )
     results: dict[int, InferenceResult] = {}
     errors: dict[int, str] = {}
 

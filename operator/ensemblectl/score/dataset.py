@@ -15,7 +15,7 @@ from itertools import chain
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection
-from ensemble_runtime.tables.parsing import Warn
+from ensemble_runtime.tables.parsing import Warn, ignore_warning
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.data.file_layout import Item
@@ -35,6 +35,7 @@ from ensemblectl.messages import format_names, note
 _UNITS = 64
 """A dataset is split into about this many units, unless they would exceed the following sizes."""
 _UNIT_IMAGES, _UNIT_ROWS, _UNIT_BYTES = 2048, 2**17, 2**26
+_MIN_UNIT_FILES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,8 @@ class WorkUnit:
     """The amount of work: rows if the dataset's rows are known, and otherwise bytes."""
     items: tuple[Item, ...] = ()
     """The rows, if they are files that the server decodes."""
+    has_paths: bool = False
+    """Whether its table names files. The unit may then be only some of the rows that its `source` yields."""
 
     @property
     def source(self) -> Source:
@@ -97,10 +100,25 @@ def read_unit(
         StorageError: The file cannot be read.
     """
     (file,) = unit.files
-    yield from read_batches(unit.source, schema, text_format, warn)
+    for batch, selection in read_batches(unit.source, schema, text_format, warn):
+        yield (_clip_batch(batch, unit) if unit.has_paths else batch), selection
     with storage_errors(file.name):
         if file.has_changed():
             raise DataError(f"{file.name}: the file changed during the run; score it again with another --out")
+
+
+def _clip_batch(batch: Batch, unit: WorkUnit) -> Batch:
+    """Return those rows of a batch that belong to a unit."""
+    assert unit.rows is not None
+    numbers = range(unit.first_row, unit.first_row + unit.rows)
+    part = slice(*batch.rows.searchsorted([numbers.start, numbers.stop]).tolist())
+    return replace(
+        batch,
+        rows=batch.rows[part],
+        columns={name: values[part] for name, values in batch.columns.items()},
+        ids=[values[part] for values in batch.ids],
+        errors={row: reason for row, reason in batch.errors.items() if row in numbers},
+    )
 
 
 def list_dataset(patterns: Sequence[str], exclude: str | None = None) -> Dataset:
@@ -143,8 +161,36 @@ def split_items(items: Sequence[Item]) -> Dataset:
     return Dataset(tuple(units), len(items), is_images=True, has_many_files=True, fingerprint=_hash_units(units))
 
 
+def split_path_tables(dataset: Dataset, text_format: TextFormat) -> Dataset:
+    """Return a dataset of tables with paths in smaller units, since even a small table may be hours of work.
+
+    Raises:
+        DataError: A table is malformed.
+    """
+    counts = [_count_rows(unit.source, text_format) if unit.rows is None else unit.rows for unit in dataset.units]
+    # Each unit parses its table again, so their number is limited, and not their size.
+    size = max(_MIN_UNIT_FILES, math.ceil(sum(counts) / _UNITS))
+    units: list[WorkUnit] = []
+    for whole, count in zip(dataset.units, counts, strict=True):
+        for start in range(0, count, size):
+            rows = min(size, count - start)
+            first_row = whole.first_row + start
+            units.append(replace(whole, rows=rows, first_row=first_row, index=len(units), weight=rows, has_paths=True))
+    if not units:
+        raise DataError(f"--data: {format_names(dataset.tables)}: no rows")
+    return replace(dataset, units=tuple(units), rows=sum(counts), fingerprint=_hash_units(units))
+
+
+def _count_rows(source: Source, text_format: TextFormat) -> int:
+    with source.open(text_format, ignore_warning) as reader:
+        if reader.is_empty:
+            return 0
+        first_column = Selection(reader.names[:1], is_text=lambda _: True)
+        return sum(len(batch.rows) + len(batch.errors) for batch in reader.read(first_column))
+
+
 def _count_unit_images(total: int) -> int:
-    return min(_UNIT_IMAGES, max(16, math.ceil(total / _UNITS)))
+    return min(_UNIT_IMAGES, max(_MIN_UNIT_FILES, math.ceil(total / _UNITS)))
 
 
 def _hash_units(units: Sequence[WorkUnit]) -> str:

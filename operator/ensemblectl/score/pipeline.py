@@ -37,6 +37,7 @@ from ensemblectl.data.images import ImageDecoder
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.items import to_file_inputs
 from ensemblectl.data.listing import DataFile
+from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.values import take_rows
 from ensemblectl.data.result_files import ResultWriter, list_large_outputs
 from ensemblectl.data.sources import resolve_schema
@@ -51,7 +52,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 _BATCH_SECONDS, _BATCH_BYTES, _BATCH_ROWS = 0.5, 2**24, 2**13
 _MIN_THREADS, _MAX_THREADS = 4, 32
-_LARGE_RESULT_THREADS = 8
+_UNKNOWN_SIZE_THREADS = 8
 _FILE_BYTES_IN_FLIGHT = 2**27
 _ROW_IN_BATCH = re.compile(r" (in|for) row 0\b|\brow 0, ")
 
@@ -153,7 +154,8 @@ class Pipeline:
         """Return how many batches may be in flight, given that each holds whole files."""
         sizes = (sum(file.size for file in item.files) for unit in self._store.pending for item in unit.items)
         limit = max(2, _FILE_BYTES_IN_FLIGHT // max(1, *sizes, 1))
-        return limit if self._result_writer is None else min(limit, _LARGE_RESULT_THREADS)
+        has_unknown_sizes = self._result_writer is not None or self._dataset.units[0].has_paths
+        return min(limit, _UNKNOWN_SIZE_THREADS) if has_unknown_sizes else limit
 
     def run(
         self,
@@ -263,7 +265,8 @@ class Pipeline:
         numbers = batch.rows[part]
 
         def decode(rows: slice) -> Arrays:
-            return self._schema.to_inputs(take_rows(batch, slice(start + rows.start, start + rows.stop), selection))
+            columns = take_rows(batch, slice(start + rows.start, start + rows.stop), selection)
+            return convert_table(self._schema, self._model.inputs, columns)
 
         part_keys = {column: values[part] for column, values in keys.items()}
         return _Batch(len(numbers), part_keys, decode, lambda row: (name, int(numbers[row])))
@@ -339,7 +342,9 @@ class Pipeline:
 
 
 def _create_result_writer(model: ServedModel, dataset: Dataset, requested: Sequence[str]) -> ResultWriter | None:
-    large = list_large_outputs(model, requested, are_items_files=bool(dataset.units[0].items))
+    unit = dataset.units[0]
+    are_items_files = bool(unit.items) or unit.has_paths
+    large = list_large_outputs(model, requested, are_items_files=are_items_files, is_table=unit.has_paths)
     return ResultWriter(model, large) if large else None
 
 

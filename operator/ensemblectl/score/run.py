@@ -23,13 +23,13 @@ from ensemblectl.choices import ScoreFormat
 from ensemblectl.client.server import describe_model
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.ids import IdSchema, resolve_id_schema
-from ensemblectl.data.items import list_items
+from ensemblectl.data.items import has_path_column, list_items
 from ensemblectl.local.measured_plans import stable_hash
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 from ensemblectl.local.serving import raise_on_sigterm
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note, note_if_no_tty, progress, warn
-from ensemblectl.score.dataset import Dataset, list_dataset, split_items
+from ensemblectl.score.dataset import Dataset, list_dataset, split_items, split_path_tables
 from ensemblectl.score.parts import PartStore, Shard
 from ensemblectl.score.pipeline import Pipeline, ScoreOptions
 
@@ -80,6 +80,9 @@ def _list_rows(file: Path, data: Sequence[str], out: str, options: ScoreOptions)
     model.select_outputs(options.include)
     items = list_items(data, model, options.data, exclude=out)
     dataset = list_dataset(data, exclude=out) if items is None else split_items(items)
+    text_format = options.data.text_format
+    if not dataset.is_images and has_path_column(dataset.sources[0], model, text_format):
+        return split_path_tables(dataset, text_format)
     if dataset.is_images and options.ids:
         raise DataError("--id: images and other files are identified by their file names; remove it")
     return dataset

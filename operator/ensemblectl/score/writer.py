@@ -39,6 +39,7 @@ class PartWriter:
         self._batches: list[Any] = []
         self._bytes = 0
         self._header = b""
+        self._row_sizes: list[int] = []
 
     def write(self, keys: Mapping[str, Any], outputs: Mapping[str, NDArray[Any]]) -> None:
         """Append rows. `keys` are NumPy or Arrow arrays.
@@ -76,11 +77,14 @@ class PartWriter:
             save_outputs(path, columns, warn=lambda _: self._warn(_ESCAPED_CELLS))
             with path.open("rb") as text:
                 header = text.readline() if self._format is ScoreFormat.CSV else b""
+                # An empty row and a row of one value have the same header.
+                row_sizes = [values[:1].size for values in columns.values()] if header else []
                 if not self._header:
                     self._file.write(header)
-                elif header != self._header:
+                elif (header, row_sizes) != (self._header, self._row_sizes):
                     raise DataError("--format: CSV cannot hold outputs whose shape varies; use parquet or jsonl")
                 self._header = header
+                self._row_sizes = row_sizes
                 shutil.copyfileobj(text, self._file)
 
     def __enter__(self) -> Self:

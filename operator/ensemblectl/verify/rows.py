@@ -22,7 +22,8 @@ from ensemblectl.data.file_layout import Item
 from ensemblectl.data.files import STDIN, find_sources, read_selected
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import DataOptions, to_inputs
-from ensemblectl.data.items import list_items, to_file_inputs
+from ensemblectl.data.items import list_items, list_table_items, to_file_inputs
+from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.values import convert_values
 from ensemblectl.errors import ServerRefusedError
 from ensemblectl.messages import note
@@ -66,7 +67,9 @@ class SelectedRows:
     rejected: Mapping[int, str] = field(default_factory=dict)
     """By position in the file, the error of each selected row that the server rejects. It is not in `indices`."""
     files: Mapping[int, Path] = field(default_factory=dict)
-    """The first file of each row that has a name."""
+    """The first file of each row that has one."""
+    is_table: bool = False
+    """Whether the items are the rows of a table of paths, and so are identified by their position."""
 
     def exclude(self, errors: Mapping[int, str]) -> SelectedRows:
         """Return the selection without some rejected rows."""
@@ -107,7 +110,17 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     if source.labels is not None:
         ignored = match_columns([source.labels], parsed)
         parsed = {name: values for name, values in parsed.items() if name not in ignored}
-    return _convert_rows(parsed, schema, server, source)
+    return _add_items(_convert_rows(parsed, schema, server, source), server)
+
+
+def _add_items(rows: SelectedRows, server: ServedModel) -> SelectedRows:
+    """Return the rows of a table with the files that its paths name, if it has any."""
+    numbers = rows.indices.tolist()
+    items = list_table_items(rows.inputs, server, numbers)
+    if not all(item.files for item in items):
+        return rows
+    paths = {row: Path(item.files[0].path) for row, item in zip(numbers, items, strict=True)}
+    return replace(rows, items=items, files=paths, is_table=True)
 
 
 def _convert_rows(columns: Arrays, schema: TableSchema, server: ServedModel, source: RowSource) -> SelectedRows:
@@ -120,10 +133,10 @@ def _convert_rows(columns: Arrays, schema: TableSchema, server: ServedModel, sou
         for name, values in part.items():
             if values.dtype == object and not is_text(name):  # one bad cell has kept the whole column from being parsed
                 part[name] = convert_values(values.tolist(), decimal=decimal)
-        return validate_inputs(server, schema.to_inputs(part))[0]
+        return validate_inputs(server, convert_table(schema, server.inputs, part))[0]
 
     try:
-        inputs, total = validate_inputs(server, schema.to_inputs(columns))
+        inputs, total = validate_inputs(server, convert_table(schema, server.inputs, columns))
     except DataError:
         lengths = {len(values) if values.ndim else 0 for values in columns.values()}
         total = lengths.pop() if len(lengths) == 1 else 0

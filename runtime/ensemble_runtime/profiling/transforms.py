@@ -29,6 +29,7 @@ from ensemble_runtime.transforms.base import InvalidItemError, Tensors, Transfor
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.transforms.examples import make_example_item, make_row_outputs
 from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.transforms.sampling import unpad_texts
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,8 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     if given is None:
         measurement = _measure_example(chain, len(request.members))
     else:
-        measurement = _measure_data(chain, given, len(request.members))
+        items = [unpad_texts(item, chain.signature.inputs) for item in given]
+        measurement = _measure_data(chain, items, len(request.members))
 
     # A pod requests a memory budget as a whole, so the memory of the items would count twice.
     has_budget = get_memory_budget(request.transforms) is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -30,6 +31,10 @@ class Selection:
     """Selects the text columns that have a declared type. Their values stay as stored, and are not made strings."""
     literal_values: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """By typed text column, the words such as None that are not null in a CSV file."""
+    is_exact: TextColumns = no_text_columns
+    """Selects the typed text columns whose accents are not composed."""
+    paths: Sequence[str] = ()
+    """The columns that hold the paths of an input's files. They are typed and exact text."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +45,8 @@ class Batch:
     """The number of each row in its file, from 0."""
     columns: dict[str, Array]
     """Floats with NaN, integers and Booleans (masked if they have gaps), datetime64 with NaT, or objects. Text is an
-    object array in which a missing value is the empty string. Lists of one length become further axes."""
+    object array in which a missing value is the empty string, or None if the column is typed. Lists of one length
+    become further axes."""
     ids: Sequence[Any] = ()
     """For each id column, an Arrow array, a NumPy array, or a list of strings and None."""
     errors: Mapping[int, str] = field(default_factory=dict)
@@ -109,7 +115,7 @@ def concatenate_columns(tables: Sequence[Mapping[str, Array]]) -> dict[str, Arra
 
 def _concatenate_arrays(name: str, arrays: Sequence[Array]) -> Array:
     if len({array.shape[1:] for array in arrays}) > 1:
-        raise DataError(f"data: the rows of '{name}' differ in shape; give them one shape")
+        return _join_ragged_rows(name, arrays)
     kinds = {array.dtype.kind for array in arrays}
     if len(kinds) == 1:
         has_masks = any(np.ma.isMaskedArray(array) for array in arrays)
@@ -120,3 +126,11 @@ def _concatenate_arrays(name: str, arrays: Sequence[Array]) -> Array:
     values = [value if value == value else None for array in arrays for value in array.ravel().tolist()]
     joined = to_number_array(values) if kinds <= set("biuf") else np.fromiter(values, object, len(values))
     return joined.reshape(-1, *arrays[0].shape[1:])
+
+
+def _join_ragged_rows(name: str, arrays: Sequence[Array]) -> Array:
+    """Return an array of arrays, as a reader does for rows of numbers that differ in shape within one batch."""
+    rows = list(chain.from_iterable(arrays))
+    if not all(isinstance(row, np.ndarray) and row.dtype.kind in "biuf" for row in rows):
+        raise DataError(f"data: the rows of '{name}' differ in shape; give them one shape")
+    return np.fromiter(rows, object, len(rows))

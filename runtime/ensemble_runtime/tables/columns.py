@@ -56,6 +56,11 @@ class TableInput(Protocol):
         """The size limit of a text element, if it is declared."""
 
 
+def takes_files(tensor: TableInput) -> bool:
+    """Return whether an input accepts files. Only the input of a transform has media types."""
+    return bool(getattr(tensor, "media_types", None))
+
+
 def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -> TextColumns:
     """Select the columns that feed text inputs: all of them if every input is text, otherwise by name.
 
@@ -67,14 +72,27 @@ def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -
         return no_text_columns
     numbered = re.compile(rf"({'|'.join(re.escape(x.name) for x in texts)}){_INDEX_SUFFIX}", re.IGNORECASE)
     named = {_sanitize(name) for tensor in texts for name in (tensor.name, *(tensor.columns or ()))}
-    others = {name for x in inputs if not _is_text_input(x) for name in (x.name, *(x.columns or ()))}
+    others = _list_numeric_names(inputs)
 
     def is_text(name: str) -> bool:
         if name in others or (exclude is not None and name.lower() == exclude.lower()):
             return False
-        return not others or _sanitize(name) in named or numbered.fullmatch(name) is not None
+        return len(texts) == len(inputs) or _sanitize(name) in named or numbered.fullmatch(name) is not None
 
     return is_text
+
+
+def _list_numeric_names(inputs: Sequence[TableInput]) -> set[str]:
+    """Return the names of the inputs that are not text, and of their columns."""
+    names: set[str] = set()
+    text_columns: set[str] = set()
+    for tensor in inputs:
+        if _is_text_input(tensor):
+            text_columns.update(tensor.columns or ())
+        else:
+            names.add(tensor.name)
+    names -= text_columns  # a text column may be named like another input
+    return names.union(*(tensor.columns or () for tensor in inputs if not _is_text_input(tensor)))
 
 
 def typed_columns_for(inputs: Sequence[TableInput]) -> Callable[[str], bool]:
@@ -83,6 +101,16 @@ def typed_columns_for(inputs: Sequence[TableInput]) -> Callable[[str], bool]:
     names = {_sanitize(name) for tensor in typed for name in (tensor.name, *(tensor.columns or ()))}
     is_all_typed = len(typed) == len(inputs)  # then columns that are taken by position have a type too
     return lambda name: is_all_typed or _sanitize(name) in names
+
+
+def exact_columns_for(inputs: Sequence[TableInput]) -> TextColumns:
+    """Select the columns of type Text."""
+    names = set()
+    for tensor in inputs:
+        for name, column_type in zip(tensor.columns or (), tensor.column_types or (), strict=False):
+            if column_type == "Text":
+                names |= {_sanitize(name), _sanitize(tensor.name)}
+    return lambda name: _sanitize(name) in names
 
 
 def find_columns(wanted: Sequence[str], found: Collection[str]) -> dict[str, str]:
@@ -183,7 +211,7 @@ def select_columns(
         is_table = all(array.ndim == 1 for array in columns.values())
         if not is_table and len(columns) == len(inputs) == 1:
             parts = {inputs[0].name: list(columns)}  # a single array needs no name
-        elif is_table and len(inputs) == 1 and (not inputs[0].columns or len(chosen) == len(inputs[0].columns)):
+        elif is_table and len(inputs) == 1 and _can_take_by_position(inputs[0], chosen):
             parts = {inputs[0].name: _select_by_position(inputs[0], columns, chosen, warn)}
         else:
             wanted = [name for tensor in lacking for name in tensor.columns or [tensor.name]]
@@ -195,6 +223,11 @@ def select_columns(
                 f"the data does not name the columns of '{x.name}'; taken by position: {format_names(x.columns or ())}"
             )
     return parts
+
+
+def _can_take_by_position(tensor: TableInput, chosen: Sequence[str]) -> bool:
+    needs_paths = takes_files(tensor) and len(tensor.shape) > 1 and -1 in tensor.shape  # no columns fill such a tensor
+    return not needs_paths and (not tensor.columns or len(chosen) == len(tensor.columns))
 
 
 def _find_input(tensor: TableInput, columns: Arrays, own: str | None) -> list[str]:
@@ -272,8 +305,7 @@ def _assemble_input(tensor: TableInput, names: Sequence[str], columns: Arrays) -
     import numpy as np
 
     first = columns[names[0]]
-    is_ragged = first.dtype == object and first.size > 0 and all(isinstance(row, np.ndarray) for row in first.flat)
-    if len(names) == 1 and (first.ndim != 1 or is_ragged):
+    if len(names) == 1 and _is_whole_input(tensor, first):
         return convert_typed_input(tensor, columns[names[0]])
     if len({columns[name].shape for name in names}) > 1:
         raise DataError(f"data: the columns {format_names(names)} differ in length")
@@ -285,6 +317,15 @@ def _assemble_input(tensor: TableInput, names: Sequence[str], columns: Arrays) -
     if -1 in tensor.shape or math.prod(tensor.shape) != math.prod(stacked.shape[1:]):
         return stacked
     return stacked.reshape(len(stacked), *tensor.shape)
+
+
+def _is_whole_input(tensor: TableInput, array: Array) -> bool:
+    """Return whether each row of an array is a tensor or a file, and not one element."""
+    import numpy as np
+
+    is_ragged = array.dtype == object and array.size > 0 and all(isinstance(row, np.ndarray) for row in array.flat)
+    has_paths = takes_files(tensor) and array.dtype.kind in "OU"
+    return array.ndim != 1 or is_ragged or has_paths
 
 
 def convert_typed_input(tensor: TableInput, array: Array) -> Array:

@@ -116,13 +116,13 @@ class CsvReader(TableReader):
         texts = [record.cells[index].strip() for record in records]
         return texts if "".join(texts).isascii() else list(map(compose_accents, texts))
 
-    def _get_cells(self, records: Sequence[Record], name: str, selection: Selection) -> list[str]:
+    def _get_cells(self, records: Sequence[Record], name: str, selection: Selection) -> list[Any]:
         """Return a column's cells. Those of a typed text column are what `pandas.read_csv` gave to the training."""
         if not (selection.is_text(name) and selection.is_typed(name)):
             return self._get_texts(records, name)
         cells = (self._records.get_exact_cell(record, self._indices[name]) for record in records)
-        nulls = NULL_WORDS.difference(selection.literal_values.get(name, ()))
-        return ["" if cell in nulls else cell for cell in cells]
+        nulls = (NULL_WORDS | {""}).difference(selection.literal_values.get(name, ()))
+        return [None if cell in nulls else cell for cell in cells]
 
     def _number_records(self, records: Sequence[Record], first_row: int) -> tuple[dict[int, Record], dict[int, str]]:
         """Return the complete records, and the reason for each of the others, by row number."""

@@ -12,10 +12,12 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Selection, TableReader
 from ensemble_runtime.tables.columns import (
     TableInput,
+    exact_columns_for,
     find_columns,
     format_names,
     map_columns,
     select_columns,
+    takes_files,
     text_columns_for,
     typed_columns_for,
 )
@@ -60,6 +62,7 @@ class TableSchema:
         self._find_labels = find_labels
         self._is_text = text_columns_for(inputs)
         self._is_typed = typed_columns_for(inputs)
+        self._is_exact = exact_columns_for(inputs)
         self._features: list[str] = []
         self._labels: list[str] = []
         self._first_source = ""
@@ -101,15 +104,26 @@ class TableSchema:
         ignored = [name for name in self._chosen or names if name not in used]
         if ignored and self._reports_ignored:
             self._warn(f"ignored columns: {format_names(ignored)}")
+        return self._build_selection(reader, features, labels, ids)
+
+    def _build_selection(
+        self, reader: TableReader, features: list[str], labels: list[str], ids: list[str]
+    ) -> Selection:
         columns = list(dict.fromkeys([*features, *labels]))
+        paths = find_path_columns(self._inputs, reader, features)
 
         def is_text(name: str) -> bool:
-            return self._has_text_labels if name in labels else self._is_text(name)
+            if name in labels:
+                return self._has_text_labels
+            return name in paths or self._is_text(name)
 
         def is_typed(name: str) -> bool:
-            return name not in labels and self._is_typed(name)
+            return name not in labels and (name in paths or self._is_typed(name))
 
-        return Selection(columns, ids, is_text, is_typed, self._match_literal_values(features))
+        def is_exact(name: str) -> bool:
+            return name not in labels and (name in paths or self._is_exact(name))
+
+        return Selection(columns, ids, is_text, is_typed, self._match_literal_values(features), is_exact, paths)
 
     def _match_literal_values(self, features: Sequence[str]) -> dict[str, Sequence[str]]:
         """Return the inputs' `literalValues` under the names that the columns have in a file."""
@@ -182,6 +196,21 @@ def match_ids(ids: Sequence[str], names: Collection[str], *, may_lack_names: boo
     if missing and not may_lack_names:
         raise DataError(f"--id: there is no '{missing[0]}'; the data has {format_names(names)}")
     return [matches.get(name, name) for name in ids]
+
+
+def find_path_columns(inputs: Sequence[TableInput], reader: TableReader, names: Collection[str]) -> list[str]:
+    """Return those of `names` that are named like an input that takes files, unless they hold its tensors."""
+    file_inputs = {tensor.name: tensor for tensor in inputs if takes_files(tensor)}
+    paths = []
+    for input_name, column in find_columns(list(file_inputs), names).items():
+        may_be_tensor = file_inputs[input_name].datatype != "BYTES" and column in reader.names
+        if not (may_be_tensor and _holds_numbers(reader.sample(column))):
+            paths.append(column)
+    return paths
+
+
+def _holds_numbers(sample: NDArray[Any]) -> bool:
+    return sample.ndim > 1 or sample.dtype.kind in "biuf"
 
 
 def _list_stems(names: Sequence[str]) -> set[str]:

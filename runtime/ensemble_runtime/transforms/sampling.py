@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest, SplitRows
+from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
@@ -37,7 +38,7 @@ def _split_batches(chain: Chain, request: SplitRequest) -> Iterator[tuple[Tensor
     """Yield batches of rows, with the index of each row's item."""
     first_item = 0
     for batch in request.batches:
-        inputs = _read_batch(batch)
+        inputs = unpad_texts(_read_batch(batch), chain.signature.inputs)
         count = count_rows(inputs)
         try:
             if chain.is_batched:
@@ -49,6 +50,12 @@ def _split_batches(chain: Chain, request: SplitRequest) -> Iterator[tuple[Tensor
         except InvalidItemError as error:
             raise DataError(f"{batch.name}: {error}") from error
         first_item += count
+
+
+def unpad_texts(tensors: Tensors, specs: Sequence[ItemSpec]) -> Tensors:
+    """Return inputs from NumPy files, which cannot hold objects, as a transform receives them."""
+    unpadded = {spec.name: tensors[spec.name].astype(object) for spec in specs if spec.is_unpadded}
+    return {**tensors, **unpadded}
 
 
 def _read_batch(batch: ItemBatch) -> Tensors:

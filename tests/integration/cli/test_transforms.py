@@ -255,6 +255,9 @@ def test_up_predict_and_bench_carry_photos_and_boxes(detector: Path) -> None:
         assert run("predict", url, "--data", "photos/b.jpg", "--save", "boxes.csv")[0] == 0
         assert pd.read_csv("boxes.csv")[["file", "y1", "name"]].to_numpy().tolist() == [["b.jpg", 160, "red"]]
 
+        pd.DataFrame({"image": [f"photos/{name}" for name in PHOTOS]}).to_csv("paths.csv", index=False)
+        assert run_json("predict", url, "--data", "paths.csv")["outputs"] == document["outputs"]
+
         for option in ("--members", "--resize", "--include=absent"):
             assert run("predict", url, "--data", "photos", option)[0] == BAD_DATA
         with Path("huge.png").open("wb") as huge:

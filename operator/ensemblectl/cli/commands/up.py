@@ -14,6 +14,7 @@ from ensemble_runtime.config.example_requests import (
     can_build_example,
     has_named_columns,
 )
+from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.client.server import API_KEY_VARIABLE
 from ensemblectl.data.sample import SampleFile
@@ -81,17 +82,8 @@ def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
     signature = config.request_signature
     curl = f"curl -s {_curl_options(config.serving)}{url}"
     infer = f"{curl}/v2/models/{config.name}/infer"
-    media_types = signature.inputs[0].media_types
-    if media_types:
-        file = "PHOTO.jpg" if media_types[0].startswith("image/") else "FILE"
-        returns_files = any(spec.is_file for spec in signature.outputs)
-        commands = [
-            f"ensemblectl bench {url} --data FOLDER",
-            f"ensemblectl predict {url} --data FOLDER" + (" --save RESULTS" if returns_files else ""),
-        ]
-        if len(signature.inputs) == 1:
-            commands.append(f"{infer} --data-binary @{file}" + (" -o RESULT" if returns_files else ""))
-        return commands
+    if any(spec.media_types for spec in signature.inputs):
+        return _list_file_commands(signature, url, infer)
     suffix = "csv" if any(spec.text or spec.columns for spec in signature.inputs) else "npy"
     commands = [f"ensemblectl bench {url}", f"ensemblectl predict {url} --data ROWS.{suffix}"]
     is_table = any(has_named_columns(spec) for spec in signature.inputs)
@@ -102,6 +94,25 @@ def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
         commands.append(f"{curl}/openapi.json")
     elif has_example:
         commands.append(f"{infer} -d {_quote_json(build_v2_example(config))}")
+    return commands
+
+
+def _list_file_commands(signature: ItemSignature, url: str, infer: str) -> list[str]:
+    file_inputs = [spec for spec in signature.inputs if spec.media_types]
+    returns_files = any(spec.is_file for spec in signature.outputs)
+    save = " --save RESULTS" if returns_files else ""
+    if len(file_inputs) < len(signature.inputs):
+        names = ", ".join(spec.name for spec in file_inputs)
+        return [
+            f"ensemblectl bench {url} --data ROWS.csv",
+            f"ensemblectl predict {url} --data ROWS.csv{save}  # with paths in {names}",
+        ]
+    commands = [f"ensemblectl bench {url} --data FOLDER", f"ensemblectl predict {url} --data FOLDER{save}"]
+    if len(file_inputs) == 1:
+        media_types = file_inputs[0].media_types
+        assert media_types
+        file = "PHOTO.jpg" if media_types[0].startswith("image/") else "FILE"
+        commands.append(f"{infer} --data-binary @{file}" + (" -o RESULT" if returns_files else ""))
     return commands
 
 

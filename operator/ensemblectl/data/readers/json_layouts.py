@@ -30,7 +30,7 @@ def extract_columns(document: Any, source: str) -> Mapping[str, Any]:
 
 def _extract_any_layout(value: Any, source: str) -> Mapping[str, Any]:
     if _is_records(value):
-        return _transpose_records(value)
+        return transpose_records(value)
     if isinstance(value, list):
         return {"": value}
     if not isinstance(value, dict) or not value:
@@ -58,7 +58,7 @@ def _is_records(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(isinstance(row, dict) for row in value)
 
 
-def _transpose_records(rows: Collection[Mapping[str, Any]]) -> dict[str, list[Any]]:
+def transpose_records(rows: Collection[Mapping[str, Any]]) -> dict[str, list[Any]]:
     """Convert records into columns; an absent key is a missing value."""
     return {name: [row.get(name) for row in rows] for name in dict.fromkeys(name for row in rows for name in row)}
 
@@ -68,7 +68,7 @@ def _convert_request_tensor(tensor: Mapping[str, Any], source: str) -> NDArray[A
     name = tensor.get("name")
     try:
         if tensor["datatype"] == Datatype.BYTES:
-            return convert_values(tensor["data"], is_text=True).reshape(tensor["shape"])
+            return convert_values(tensor["data"], is_text=True, is_typed=True).reshape(tensor["shape"])
         values = fill_gaps(convert_values(tensor["data"]))
         dtype = np.dtype(Datatype(tensor["datatype"]).numpy)
         if values.dtype.kind not in "biuf" or (values.dtype.kind == "f" and dtype.kind != "f"):
@@ -86,5 +86,5 @@ def _flatten_nested(value: Mapping[str, Mapping[str, Any]], source: str) -> dict
     if has_outer_rows == has_inner_rows:
         raise DataError(f"{source}: cannot distinguish rows from columns; save the file with orient='records'")
     if has_outer_rows:
-        return _transpose_records(value.values())
+        return transpose_records(value.values())
     return {name: [column.get(row) for row in inner_keys] for name, column in value.items()}

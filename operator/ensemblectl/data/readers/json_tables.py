@@ -53,6 +53,11 @@ class JsonDocumentReader(MappingReader):
         super().__init__(_parse_document(compose_accents(text), source), source)
 
     def read(self, selection: Selection) -> Iterator[Batch]:
+        exact_names = list(filter(selection.is_exact, selection.columns))
+        if exact_names and compose_accents(self._text) != self._text:
+            document = _parse_document(self._text, self.source)
+            exact = {compose_accents(name): values for name, values in document.items()}
+            self._columns = {**self._columns, **{name: exact[name] for name in exact_names}}
         try:
             yield from super().read(selection)
         except RecursionError as error:
@@ -134,15 +139,16 @@ class JsonLinesReader(TableReader):
 
     def _convert_block(self, block: _Block, selection: Selection, keys: dict[str, str]) -> Batch:
         columns = {}
+        exact_records = (block.records | block.exact_records).values()
         for name in selection.columns:
-            values = [record.get(keys[name]) for record in block.records.values()]
+            records = exact_records if selection.is_exact(name) else block.records.values()
+            values = [record.get(keys[name]) for record in records]
             try:
                 columns[name] = convert_values(
                     values, is_text=selection.is_text(name), is_typed=selection.is_typed(name)
                 )
             except RecursionError as error:
                 raise DataError(f"{self.source}: '{name}' is nested too deeply") from error
-        exact_records = (block.records | block.exact_records).values()
         ids = [[_to_id(record.get(keys[name])) for record in exact_records] for name in selection.ids]
         return Batch(np.array(list(block.records), np.int64), columns, ids, block.errors)
 
@@ -154,7 +160,8 @@ class JsonLinesReader(TableReader):
                 composed = line if line.isascii() else compose_accents(line)
                 block.records[row] = self._parse_line(composed)
                 if composed != line:
-                    block.exact_records[row] = self._parse_line(line)
+                    exact = self._parse_line(line)
+                    block.exact_records[row] = {compose_accents(key): value for key, value in exact.items()}
             except json.JSONDecodeError as error:
                 block.errors[row] = f"line {number}: malformed JSON: {error.msg} (character {error.pos + 1})"
             except (ValueError, RecursionError) as error:

@@ -46,7 +46,9 @@ class PartitionedReader(TableReader):
         stored_columns = [name for name in selection.columns if name not in self.values]
         stored_ids = [name for name in selection.ids if name not in self.values]
         constants = {
-            name: convert_values([self.values[name]], is_text=selection.is_text(name))
+            name: convert_values(
+                [self.values[name]], is_text=selection.is_text(name), is_typed=selection.is_typed(name)
+            )
             for name in selection.columns
             if name in self.values
         }

@@ -131,7 +131,7 @@ def _is_null(value: Any) -> bool:
 
 def _to_text(value: Any, *, is_typed: bool) -> Any:
     if _is_null(value):
-        return ""
+        return None if is_typed else ""  # in a Text column, the empty string is a value
     # Lists and objects stay, so that they are rejected instead of being scored as their `repr`.
     return value if is_typed or isinstance(value, str | bytes | list | dict) else str(value)
 
