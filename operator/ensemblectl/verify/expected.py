@@ -32,7 +32,7 @@ def locate_rows(expected: Arrays, rows: SelectedRows) -> NDArray[np.intp]:
         DataError: That column lacks one of the files.
     """
     column = next((name for name in _FILE_COLUMNS if name in expected), None)
-    if column is None or not rows.items:
+    if column is None or not rows.items or rows.is_table:
         return rows.indices
     positions = {str(name): position for position, name in enumerate(expected[column])}
     missing = [item.name for item in rows.items if item.name not in positions]

@@ -24,7 +24,14 @@ import numpy as np
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.photo import CropRounding, Interpolation, PhotoOptions, Resize, get_photo_layout
+from ensemble_runtime.config.transforms.photo import (
+    CropRounding,
+    Interpolation,
+    PhotoOptions,
+    Resize,
+    get_photo_layout,
+    keep_photo_inputs,
+)
 from ensemble_runtime.config.transforms.spec import derive_signatures
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.vision.image_files import open_image
@@ -57,7 +64,7 @@ def explain_photo_mismatch(
     photo = transforms[0].parse_options() if transforms else None
     if not isinstance(photo, PhotoOptions) or not any(comparison.is_mismatch for comparison in comparisons):
         return None
-    parts = derive_signatures(served.spec)[1]
+    parts = keep_photo_inputs(derive_signatures(served.spec)[1])
     if not all(image.fixed for image in parts.inputs):
         return None
     if served.server.has_varying_results or not photo.keeps_outputs(parts) or not served.rows.items:
@@ -154,7 +161,8 @@ class _Search:
         return None
 
     def _is_match(self, server: ServedModel, options: PhotoOptions, position: int) -> bool:
-        inputs = {}
+        _, *passed = self._served.server.inputs
+        inputs = {tensor.name: self._served.rows.inputs[tensor.name][[position]] for tensor in passed}
         for index, image in enumerate(self._inputs):
             pixels = self._get_pixels(position, index, options.get_resize(image.name))
             row = options.get_layout(image).to_row(pixels, options.pixels or "0-255")

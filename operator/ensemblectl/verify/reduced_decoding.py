@@ -96,11 +96,11 @@ def _attribute_to_decoding(report: VerificationReport, in_full: list[Comparison]
 
 
 def _convert_to_png(server: ServedModel, rows: SelectedRows, chosen: set[int]) -> SelectedRows:
-    ((name, files),) = rows.inputs.items()
-    converted = files.copy()
+    name = server.inputs[0].name
+    converted = rows.inputs[name].copy()
     for position in np.flatnonzero(np.isin(rows.indices, list(chosen))).tolist():
         converted[position] = ConvertedImage(rows.items[position].files[0], server.max_body_bytes)
-    return replace(rows, inputs={name: converted})
+    return replace(rows, inputs={**rows.inputs, name: converted})
 
 
 def try_reduced_decoding(manifest: Manifest, source: RowSource) -> bool:
