@@ -414,7 +414,7 @@ def read_held_out(
     else:
         inputs = convert_table(schema, server.inputs, parsed)
     arrays, rows = validate_inputs(server, inputs)
-    follows_the_item = server.has_varying_results and not server.can_return_members
+    follows_the_item = server.has_varying_results and not keeps_outputs(ensemble.spec)
     if not follows_the_item:  # otherwise only the results show their size
         _check_size(spec, arrays, rows)
     files = parsed if isinstance(parsed, ImageFolder) else None
