@@ -149,9 +149,11 @@ class Combination(Schema):
 
     def contradictions(self, outputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
         """Yield the path and message of each error that prevents the rule from combining these outputs."""
+        if rule_traits(self.rule).combines:
+            yield from self._check_outputs(outputs)
+
+    def _check_outputs(self, outputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
         rule, traits = self.rule, rule_traits(self.rule)
-        if not traits.combines:
-            return
         if traits.needs_model and (count := sum(not spec.is_derived for spec in outputs)) > 1:
             yield ("combination", "rule"), f"rule {rule} gives one output, apart from derived labels; got {count}"
         for i, spec in enumerate(outputs):

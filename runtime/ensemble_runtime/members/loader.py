@@ -172,12 +172,16 @@ def load_member(
         model = _limit_length(member, model, inputs, predictions) if probes else model
         probe_cache = _select_probe_cache(member, path, device, artifacts)
         model = add_postprocessing(predictions, member, model, inputs, outputs, probe_cache, probes=probes)
-        return model if outputs == all_outputs else ZeroFilledOutputs(model, outputs, all_outputs)
+        return _fill_other_outputs(model, outputs, all_outputs)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {_describe_load_error(error, member, path)}") from error
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
+
+
+def _fill_other_outputs(model: Model, outputs: Specs, all_outputs: Specs) -> Model:
+    return model if outputs == all_outputs else ZeroFilledOutputs(model, outputs, all_outputs)
 
 
 def _limit_length(member: Member, model: Model, inputs: Specs, predictions: Predictions | None) -> Model:

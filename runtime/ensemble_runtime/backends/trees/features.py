@@ -100,6 +100,10 @@ def is_exact_in_float32(values: Sequence[Any]) -> bool:
         return bool(np.array(values, np.float32).tolist() == list(values))
 
 
+def _index_texts(categories: Sequence[Any]) -> dict[bytes, int]:
+    return {str(value).encode(): code for code, value in enumerate(categories)}
+
+
 class _CategoryIndex(dict[Any, int]):
     """Maps each element of a column to its position among the categories, or else to `_NULL` or `_UNKNOWN`."""
 
@@ -110,7 +114,7 @@ class _CategoryIndex(dict[Any, int]):
         self.is_rounded = False
         self._numbers = {} if self._has_text else {value: code for code, value in enumerate(categories)}
         if column.type is ColumnType.TEXT:  # it has the spelling of training already
-            self.update({str(value).encode(): code for code, value in enumerate(categories)})
+            self.update(_index_texts(categories))
             self[column.null_element] = _NULL
         elif column.is_text:
             self.update(self._index_spellings(categories))
@@ -129,7 +133,7 @@ class _CategoryIndex(dict[Any, int]):
         """Whether the column's datatype rounds several categories to one value."""
 
     def _index_spellings(self, categories: Sequence[Any]) -> dict[bytes, int]:
-        codes = {str(value).encode(): code for code, value in enumerate(categories)}
+        codes = _index_texts(categories)
         for code, value in enumerate(categories):
             if isinstance(value, str):  # CSV cells are stripped and normalized
                 codes.setdefault(unicodedata.normalize("NFC", value.strip()).encode(), code)
