@@ -332,6 +332,16 @@ spec:
                       description: Maps ensemble output names to the model's output names or zero-based indices.
                       maxProperties: 64
                       type: object
+                    returns:
+                      description: 'With the rule Transform, the outputs that this member has. Its values of the others are
+                        0. Default: all.'
+                      maxItems: 64
+                      minItems: 1
+                      type: array
+                      items:
+                        maxLength: 128
+                        pattern: ^[A-Za-z0-9_.:/-]+$
+                        type: string
                     predictions:
                       description: Whether this member returns Logits or Probabilities, if it differs from the others.
                       enum:
@@ -1222,6 +1232,11 @@ spec:
                     message: unknown option; Flips has axes, channels
                     reason: FieldValueInvalid
                     fieldPath: .options
+                  - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
+                      'batched'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Functions has inputs, outputs, batched
+                    reason: FieldValueInvalid
+                    fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
                       'maxOutputElements', 'variable_inputs', 'max_output_elements'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Letterbox has fill, variableInputs, maxOutputElements
@@ -1240,8 +1255,8 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Python' || !has(dyn(self).options) || size(dyn(self).options) == ['className', 'inputs',
-                      'outputs', 'batched', 'parameters', 'class_name'].filter(name, dyn(self).options[?name].hasValue()).size()
-                    message: unknown option; Python has className, inputs, outputs, batched, parameters
+                      'outputs', 'batched', 'memberOutputs', 'parameters', 'class_name', 'member_outputs'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Python has className, inputs, outputs, batched, memberOutputs, parameters
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'SlidingWindows' || !has(dyn(self).options) || size(dyn(self).options) == ['size',
@@ -1283,6 +1298,30 @@ spec:
                         [-1].
 
                         - channels <string>: The position of the channels. Default: from the shape. One of First, Last.
+
+
+                        Functions: Runs the file `functions` of `ensemblectl.save`. A replica serves only after it has reproduced
+                        `results`.
+
+                        - inputs <array>: The inputs of a record. Required.
+
+                        - inputs[].*: The fields of `spec.inputs`, and the following.
+
+                        - inputs[].mediaTypes <array>: The value is a file of one of these types. With a datatype other than
+                        BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
+
+                        - inputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - outputs <array>: The results of the combine function, if there is one.
+
+                        - outputs[].*: The fields of `spec.inputs`, and the following.
+
+                        - outputs[].mediaTypes <array>: The value is a file of one of these types. With a datatype other than
+                        BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
+
+                        - outputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - batched <boolean>: The functions run once for the records of many requests. Default: false.
 
 
                         Letterbox: Resizes an image without distortion, centers it between borders, and maps boxes and masks
@@ -1364,6 +1403,9 @@ spec:
                         - outputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
 
                         - batched <boolean>: The class is a `BatchTransform`. Default: false.
+
+                        - memberOutputs <boolean>: The class also gets each member''s outputs, as `OUTPUT@MEMBER`. Default:
+                        false.
 
                         - parameters <object>: Values that the class reads from `self.options.parameters`.
 
@@ -1463,6 +1505,15 @@ spec:
                             maxLength: 253
                             pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                             type: string
+                          trainedWith:
+                            description: For code, the version of Python and the packages that it needs, as in `model.trainedWith`.
+                            maxItems: 64
+                            minItems: 1
+                            type: array
+                            items:
+                              maxLength: 100
+                              pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
+                              type: string
                         required:
                         - uri
                       description: The files that this type of transform reads, by role.
@@ -1473,7 +1524,8 @@ spec:
                       description: Permit files whose loading can run code from the file.
                       type: boolean
                     allowCode:
-                      description: Permit type Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`.
+                      description: Permit the types Python and Functions, which run a file's code. A cluster also needs the
+                        Helm value `allowCustomCode`.
                       type: boolean
                   required:
                   - type
@@ -1500,7 +1552,8 @@ spec:
                   rule:
                     default: Mean
                     description: 'Combination rule: Mean, WeightedMean, SoftVote, HardVote, Median, TrimmedMean, GeometricMean,
-                      Maximum, Minimum, Stacking, Concatenate, WeightedBoxesFusion, NMS, or the name of a plug-in.'
+                      Maximum, Minimum, Stacking, Concatenate, WeightedBoxesFusion, NMS, or the name of a plug-in. With Transform,
+                      a transform combines the members'' outputs.'
                     maxLength: 63
                     pattern: ^[A-Za-z][A-Za-z0-9]*$
                     type: string

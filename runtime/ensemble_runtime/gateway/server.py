@@ -13,7 +13,8 @@ import signal
 import socket
 import ssl
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,7 @@ import uvloop
 from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig, Serving
+from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.devices import discovery
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
@@ -362,11 +364,28 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
 
             stage = TransformStage(arena, doorbells.transforms[gateway], loop, gateway)
         watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway, stage)
-        await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
+        async with _checking_results(arena, watcher, gateway):
+            await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     uvloop.run(main())
     return 0
+
+
+@asynccontextmanager
+async def _checking_results(arena: Arena, watcher: VersionWatcher, gateway: int) -> AsyncIterator[None]:
+    """Check the results of `save` beside the server, if there are any and this is the first gateway."""
+    if gateway or find_results_key(arena.config.transforms) is None:
+        yield
+        return
+    from ensemble_runtime.gateway.items.results_check import check_results_when_due  # imported on demand
+
+    pipeline: Any = watcher.pipeline
+    check = asyncio.create_task(check_results_when_due(arena, pipeline))
+    try:
+        yield
+    finally:
+        check.cancel()
 
 
 def _freeze_gc() -> None:

@@ -8,6 +8,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
 _ERROR_BYTES = 1024
+_PATH_BYTES = 4096
 _WORKER_BYTES = 4096
 
 
@@ -17,10 +18,12 @@ class TransformTable:
     def __init__(self, config: RuntimeConfig) -> None:
         self.count = count = config.transform_worker_count
         self._gateways = config.serving.gateway_count
-        allocator = BumpAllocator(mmap.mmap(-1, (count + 1) * _WORKER_BYTES))
+        allocator = BumpAllocator(mmap.mmap(-1, (count + 1) * _WORKER_BYTES + _PATH_BYTES + _ERROR_BYTES))
         # The supervisor.
         self.pids = allocator.words(count)
         self.restarts = allocator.words(count)
+        self.results_path = SharedText(allocator.bytes(_PATH_BYTES))
+        """The file with the results of `save`, from the moment at which the first gateway can check them."""
         # The worker, and the supervisor after it has exited.
         self.ready = allocator.words(count)
         self.exits_since_ready = allocator.words(count)
@@ -36,6 +39,8 @@ class TransformTable:
         """By gateway: the requests whose items it holds."""
         self.hung_pids = allocator.words(count)
         """The pid of a worker that ignores a cancellation, for the supervisor to kill."""
+        self.has_checked_results = allocator.words(1)
+        self.results_error = SharedText(allocator.bytes(_ERROR_BYTES))
 
     def find_gateway(self, worker: int) -> int:
         """Return the gateway that a worker serves."""

@@ -59,6 +59,7 @@ from ensemble_runtime.supervise.training_versions import (
 from ensemble_runtime.supervise.transform_workers import (
     choose_min_backoff,
     find_hung_transform_workers,
+    poll_results_check,
     record_transform_exit,
 )
 from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
@@ -514,7 +515,7 @@ class Supervisor:
             kill(pid)
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0
-        if not self._started and has_started(self.arena):
+        if not self._started and has_started(self.arena) and poll_results_check(self.arena, self.models):
             if self.updater is not None:
                 self.updater.schedule_tuning()  # first, so that a ready server reports it
             self.arena.starting[0] = 0

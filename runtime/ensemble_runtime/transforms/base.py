@@ -33,6 +33,7 @@ class InvalidItemError(EnsembleError):
     """An item cannot be processed, and its request gets a 400. The message states the cause and the remedy."""
 
     exit_code = 65
+    logs_traceback = False
 
 
 class ItemTooLargeError(InvalidItemError):

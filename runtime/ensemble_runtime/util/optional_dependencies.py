@@ -23,6 +23,7 @@ EXTRAS = {
     "runtime": (
         "PIL",
         "aiohttp",
+        "cloudpickle",
         "fsspec",
         "httptools",
         "onnx",

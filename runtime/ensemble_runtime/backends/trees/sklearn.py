@@ -61,11 +61,15 @@ class SKLearnBackend(TabularBackend):
         return not is_zip(path)
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        model = load_estimator(path)
-        _reject_collection(model)
-        while _is_search(model):
-            model = model.best_estimator_
-        return _wrap_booster(model, threads) or _wrap_estimator(model, threads)
+        return describe_estimator(load_estimator(path), threads)
+
+
+def describe_estimator(model: Any, threads: int) -> Estimator:
+    """Describe a loaded estimator, and limit its threads."""
+    _reject_collection(model)
+    while _is_search(model):
+        model = model.best_estimator_
+    return _wrap_booster(model, threads) or _wrap_estimator(model, threads)
 
 
 def is_zip(path: Path) -> bool:

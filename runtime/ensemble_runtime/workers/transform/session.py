@@ -126,6 +126,8 @@ class WorkerSession:
         kind: type[EnsembleError] = TransformError
         if isinstance(error, InvalidItemError):
             kind = ItemTooLargeError if isinstance(error, ItemTooLargeError) else InvalidItemError
+            if error.logs_traceback:
+                logger.warning("a transform rejected an item", exc_info=error)
         else:
             logger.error("a transform failed", exc_info=error)
         return Failed(task, kind(str(error) or type(error).__name__))

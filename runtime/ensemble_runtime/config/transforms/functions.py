@@ -1,0 +1,47 @@
+"""The options of the transform that runs the functions of an ensemble from `ensemblectl.save`."""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+
+FUNCTIONS_ROLE = "functions"
+RESULTS_ROLE = "results"
+
+
+class FunctionsOptions(TransformOptions):
+    """Runs the file `functions` of `ensemblectl.save`. A replica serves only after it has reproduced `results`."""
+
+    type_name = "Functions"
+    implementation = "ensemble_runtime.functions.transform:load_functions"
+    required_files = (FUNCTIONS_ROLE,)
+    optional_files = (RESULTS_ROLE,)
+    runs_code = True
+    has_expensive_calls = True
+
+    inputs: tuple[ItemSpec, ...] = Field(min_length=1, max_length=64, description="The inputs of a record.")
+    outputs: tuple[ItemSpec, ...] | None = Field(
+        None, min_length=1, max_length=64, description="The results of the combine function, if there is one."
+    )
+    batched: bool = Field(False, description="The functions run once for the records of many requests.")
+
+    def derive_signature(self, parts: ItemSignature) -> ItemSignature:
+        """See `TransformOptions.derive_signature`."""
+        if self.batched and any(spec.media_types for spec in self.inputs):
+            raise ValueError("files differ in size and cannot be batched; remove `batched`")
+        return ItemSignature(self.inputs, self.outputs or parts.outputs)
+
+    @property
+    def is_batched(self) -> bool:
+        """See `TransformOptions.is_batched`."""
+        return self.batched
+
+    @property
+    def reads_members(self) -> bool:
+        """See `TransformOptions.reads_members`."""
+        return self.outputs is not None
+
+    def keeps_outputs(self, parts: ItemSignature) -> bool:
+        """See `TransformOptions.keeps_outputs`."""
+        return self.outputs is None

@@ -1,0 +1,116 @@
+"""Writes and reads the archive of pickled objects. Reading runs their code, which `allowCode` has permitted."""
+
+from __future__ import annotations
+
+import linecache
+import logging
+import pickle
+import sys
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NoReturn
+
+from pydantic import BaseModel
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.installation import is_image
+from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
+from ensemble_runtime.versions.pins import PYTHON, normalize_name, to_versions
+
+logger = logging.getLogger(__name__)
+
+FORMAT_VERSION = 1
+MODULES_KEY = "modules"
+"""The entry of the pickled objects that holds the user's modules which functions import when they run."""
+
+_HEADER, _LAYOUT, _OBJECTS = "header.json", "layout.json", "objects.pkl"
+
+
+class Header(BaseModel):
+    """What is known about the pickled objects without loading them."""
+
+    version: int = FORMAT_VERSION
+    pins: tuple[str, ...]
+    sources: dict[str, dict[int, str]] = {}
+    """The lines of the user's code by file and number, for tracebacks. A notebook's cells exist in no file."""
+
+
+class MemberStandIn:
+    """Takes the place of a member that a function refers to, with only the attributes that the code names."""
+
+    def __init__(self, name: str) -> None:
+        self._member_name = name
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(self._explain(f"its `{name}`") if not name.startswith("_") else name)
+
+    def __call__(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError(self._explain("a call"))
+
+    def __getitem__(self, _: object) -> NoReturn:
+        raise TypeError(self._explain("indexing"))
+
+    def _explain(self, use: str) -> str:
+        return (
+            f"the functions run without the weights of member '{self._member_name}', which {use} needs; read its "
+            "output in `combine`, or let the function use a copy from `copy.deepcopy`"
+        )
+
+
+def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes, **further: str) -> None:
+    """Write an archive. `further` has the content of other entries. Equal arguments give equal files."""
+    entries: dict[str, str | bytes] = {
+        _HEADER: header.model_dump_json(),
+        _LAYOUT: layout.model_dump_json(),
+        _OBJECTS: objects,
+        **further,
+    }
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, content in entries.items():
+            archive.writestr(zipfile.ZipInfo(name), content)  # unlike a name, a ZipInfo has a fixed timestamp
+
+
+def read_archive(root: Path | zipfile.Path, threads: int) -> tuple[bytes, Mapping[str, Any]]:
+    """Return the layout as JSON, and the unpickled objects.
+
+    Raises:
+        ModelInvalidError: The archive is from another version of Python or a later release, or a package is missing.
+    """
+    header = Header.model_validate_json((root / _HEADER).read_bytes())
+    _check_versions(header)
+    for filename, lines in header.sources.items():
+        text = [lines.get(number, "\n") for number in range(1, max(lines) + 1)]
+        linecache.cache[filename] = (0, None, text, filename)  # without a time, the entry is never invalidated
+    try:
+        with (root / _OBJECTS).open("rb") as file:
+            objects = pickle.load(file)  # noqa: S301  # see the module's docstring
+    except ImportError as error:
+        raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
+    sys.modules.update(objects[MODULES_KEY])
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_num_threads(threads)
+    return (root / _LAYOUT).read_bytes(), objects
+
+
+def _check_versions(header: Header) -> None:
+    if header.version > FORMAT_VERSION:
+        raise ModelInvalidError(f"got format version {header.version}, expected at most {FORMAT_VERSION}; upgrade")
+    saved = to_versions(header.pins)[PYTHON]
+    running = f"{sys.version_info.major}.{sys.version_info.minor}"
+    if saved != running:  # its bytecode would crash the interpreter
+        raise ModelInvalidError(
+            f"saved with Python {saved}, but this is Python {running}; call `save` in Python {running}, or {REMEDY}"
+        )
+    mismatch = describe_mismatch(header.pins)
+    if mismatch is not None:
+        logger.warning("the saved code was %s, so the predictions may be wrong; %s", mismatch, REMEDY)
+
+
+def _suggest_packages(header: Header, error: ImportError) -> str:
+    if is_image():
+        return IMAGE_REMEDY
+    package = normalize_name((error.name or "").partition(".")[0])
+    pins = [pin for pin in header.pins if pin.startswith(f"{package}==")]
+    return f"install {pins[0]}" if pins else "install the packages that `trainedWith` lists in the manifest"

@@ -1,0 +1,56 @@
+"""Calls a model of any library with the result of its preprocessing function."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.functions.layout import Call, Form, Structure
+from ensemble_runtime.functions.structures import find_form, flatten_arguments, flatten_output, rebuild, to_array
+from ensemble_runtime.transforms.base import Array
+
+
+def call_model(model: Any, call: Call, arguments: Any) -> tuple[Structure, list[Array]]:
+    """Return the structure and the arrays of a model's output."""
+    if call.library == "torch":
+        import torch
+
+        with torch.no_grad():
+            output = pass_arguments(model, call, _convert_leaves(arguments, call))
+    elif call.library == "keras":
+        converted = _convert_leaves(arguments, call)
+        output = model(list(converted) if isinstance(converted, tuple) else converted, training=False)
+    elif call.library == "xgboost-booster":
+        import xgboost
+
+        output = model.predict(xgboost.DMatrix(arguments, enable_categorical=True))
+    else:
+        output = pass_arguments(model, call, arguments)
+    structure, leaves = flatten_output(output)
+    return structure, [to_array(leaf).copy() for leaf in leaves]  # a model may reuse the memory of its output
+
+
+def pass_arguments(model: Any, call: Call, arguments: Any) -> Any:
+    """Call a model with a tuple's elements, with a mapping's keywords, or else with the only argument."""
+    function = model if call.method is None else getattr(model, call.method)
+    if type(arguments) is tuple:
+        return function(*arguments)
+    return function(**arguments) if call.takes_keywords else function(arguments)
+
+
+def _convert_leaves(arguments: Any, call: Call) -> Any:
+    """Return the arguments of a network with its own type of tensor, and its own floating-point dtype."""
+    structure, leaves = flatten_arguments(arguments)
+    converted = []
+    for leaf in leaves:
+        is_table = find_form(leaf) in (Form.FRAME, Form.SERIES)
+        values = leaf.to_numpy(np.float64, na_value=np.nan) if is_table else to_array(leaf)
+        values = np.array(values, call.float_dtype if values.dtype.kind == "f" else None, order="C")
+        if call.library == "torch" and values.dtype.kind != "O":
+            import torch
+
+            converted.append(torch.from_numpy(values))
+        else:
+            converted.append(leaf if values.dtype.kind == "O" else values)
+    return rebuild(structure, converted)

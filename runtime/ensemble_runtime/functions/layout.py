@@ -1,0 +1,145 @@
+"""How the values of the user's functions map to the tensors of the pipeline. It is stored as JSON."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from ensemble_runtime.config import ColumnType
+
+Scalar = None | bool | int | float | str
+
+
+class _Stored(BaseModel):
+    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="constants")
+
+
+class Structure(_Stored):
+    """The containers around the arrays of an argument or an output."""
+
+    kind: Literal["leaf", "constant", "tuple", "namedtuple", "list", "mapping"]
+    children: tuple[Structure, ...] = ()
+    keys: tuple[str | int, ...] = ()
+    value: Scalar = None
+
+
+class Form(StrEnum):
+    """The Python type of a value that travels as tensors."""
+
+    ARRAY = "array"
+    TORCH = "torch"
+    LIST = "list"
+    SERIES = "series"
+    FRAME = "frame"
+    PATH = "path"
+    BYTES = "bytes"
+
+
+class Column(_Stored):
+    """A column of scalars, in a record or a DataFrame."""
+
+    name: str | int
+    type: ColumnType
+    tensor: str
+    position: int
+    """Its place along the last axis of `tensor`."""
+    dtype: str
+    """Its dtype in a DataFrame."""
+    null: Literal["None", "NaN", "NA", "NaT"] = "NaN"
+    is_pandas_timestamp: bool = False
+    categories: tuple[Scalar, ...] | None = None
+    """For the dtype `category`; None if pandas derives them from the values."""
+    is_ordered: bool = False
+    extends_categories: bool = False
+    """Whether another value becomes a further category. Otherwise it is null."""
+
+
+class Leaf(_Stored):
+    """An array, a table or a file."""
+
+    form: Form
+    tensor: str = ""
+    """Unless it is a table, whose columns name their tensors."""
+    dtype: str = ""
+    columns: tuple[Column, ...] = ()
+    suffix: str = ""
+    """For a path: the suffix of the temporary file."""
+
+    @property
+    def tensors(self) -> tuple[str, ...]:
+        """The names of all its tensors."""
+        return tuple(dict.fromkeys(column.tensor for column in self.columns)) or (self.tensor,)
+
+
+class Value(_Stored):
+    """The arguments of a model, or its output."""
+
+    structure: Structure
+    leaves: tuple[Leaf, ...]
+
+    @property
+    def tensors(self) -> tuple[str, ...]:
+        """The names of the tensors of all leaves."""
+        return tuple(name for leaf in self.leaves for name in leaf.tensors)
+
+
+class Record(_Stored):
+    """What clients send for one item."""
+
+    names: tuple[str | int, ...]
+    """The keys of the record, in the sample's order."""
+    columns: tuple[Column, ...]
+    leaves: tuple[Leaf, ...]
+    """The files and tensors. Each is named like its input."""
+
+
+class Call(_Stored):
+    """How a model is called with the result of its preprocessing function."""
+
+    library: Literal["torch", "keras", "xgboost-booster", "python"]
+    method: str | None = None
+    """None if the model itself is called."""
+    takes_keywords: bool = False
+    """Whether a mapping holds keyword arguments. Otherwise it is the only argument."""
+    float_dtype: str | None = None
+    """For a network: the dtype to which its floating-point arguments are converted."""
+
+
+class FunctionLayout(_Stored):
+    """A preprocessing function."""
+
+    name: str
+    arguments: Value
+    selection: tuple[str | int, ...] | None = None
+    """For members without a function: the keys of the record that they receive."""
+
+
+class MemberLayout(_Stored):
+    """A member, as the combine function and a Python member's `predict` need it."""
+
+    name: str
+    """The user's name, which need not be valid in a manifest."""
+    member: str
+    call: Call
+    arguments: Value
+    output: Value
+    runs_alone: bool = False
+    """Whether the model gets one row of the pipeline at a time, because its rows interact or have no batch axis."""
+    packs_rows: bool = False
+    """See `EnsembleLayout.packs_rows`."""
+    wraps_output: bool = False
+    """Whether the whole output of one call is one row of the pipeline."""
+
+
+class EnsembleLayout(_Stored):
+    """All that the transform needs besides the functions themselves."""
+
+    record: Record
+    functions: tuple[FunctionLayout, ...]
+    members: tuple[MemberLayout, ...]
+    takes_frames: bool
+    """Whether the functions take a DataFrame, and not one record."""
+    packs_rows: bool = False
+    """Whether all rows of an item are one row of the pipeline, so that a model sees them together, and no others."""

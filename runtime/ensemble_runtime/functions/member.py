@@ -1,0 +1,63 @@
+"""Runs a callable, or a model that could not be exported, as a Python member."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.python import LoadContext
+from ensemble_runtime.functions.archive import read_archive
+from ensemble_runtime.functions.calls import call_model
+from ensemble_runtime.functions.columns import group_rows
+from ensemble_runtime.functions.layout import MemberLayout
+from ensemble_runtime.functions.values import decode_value
+from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_row
+
+
+class SavedCallable:
+    """The base of the class in a saved member's ``model.py``, which only adds the signature."""
+
+    def load(self, context: LoadContext) -> None:
+        layout, objects = read_archive(context.folder, context.threads)
+        self._layout = MemberLayout.model_validate_json(layout)
+        self._model = objects["model"]
+
+    def predict(self, inputs: Tensors) -> dict[str, Array]:
+        return predict_rows(self._model, self._layout, inputs)
+
+
+def predict_rows(model: Any, layout: MemberLayout, rows: Tensors) -> dict[str, Array]:
+    """Return a model's outputs for rows of the pipeline, by the names of their tensors.
+
+    Raises:
+        Exception: Anything that the model raises. A `RuntimeError` if its output has another structure than before.
+    """
+    if layout.runs_alone:
+        count = len(next(iter(rows.values())))
+        calls = [take_row(rows, row) if layout.packs_rows else slice_rows(rows, row, 1) for row in range(count)]
+        return concatenate([_predict_once(model, layout, tensors) for tensors in calls])
+    groups = group_rows([column for leaf in layout.arguments.leaves for column in leaf.columns], rows)
+    if groups is None:
+        return _predict_once(model, layout, rows)
+    return concatenate([_predict_once(model, layout, select_rows(rows, group)) for group in groups], groups)
+
+
+def _predict_once(model: Any, layout: MemberLayout, tensors: Tensors) -> dict[str, Array]:
+    structure, arrays = call_model(model, layout.call, decode_value(layout.arguments, tensors))
+    if structure != layout.output.structure:
+        raise RuntimeError("the model's output has another structure than for the sample")
+    if layout.wraps_output:
+        arrays = [values[np.newaxis] for values in arrays]
+    return dict(zip(layout.output.tensors, arrays, strict=True))
+
+
+def select_rows(batch: Tensors, rows: Array) -> dict[str, Array]:
+    """Return some rows of a batch."""
+    return {name: values[rows] for name, values in batch.items()}
+
+
+def concatenate(batches: list[dict[str, Array]], groups: list[Array] | None = None) -> dict[str, Array]:
+    """Join batches. If they are the results of `groups`, their rows return to their original order."""
+    joined = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
+    return joined if groups is None else select_rows(joined, np.argsort(np.concatenate(groups)))

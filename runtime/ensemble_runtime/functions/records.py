@@ -1,0 +1,86 @@
+"""Turns the inputs of a request into the record or the DataFrame that the user's functions receive."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import weakref
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.functions.columns import decode_series, decode_values
+from ensemble_runtime.functions.layout import Form, Leaf, Record
+from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.functions.values import decode_leaf
+from ensemble_runtime.transforms.base import Array, Tensors, take_row
+
+
+class Items:
+    """Some items of requests. Each call returns new objects, because a function may modify its argument.
+
+    A file is written to a temporary path of this class's choosing. It is deleted by `close`, or with this object.
+    """
+
+    def __init__(self, layout: Record, tensors: Tensors) -> None:
+        """`tensors` are the request's inputs, with a batch axis."""
+        self._layout = layout
+        self._tensors = tensors
+        self.count = len(next(iter(tensors.values())))
+        self._paths: dict[tuple[str, int], Path] = {}
+        self._frame: Any = None
+        self.close = weakref.finalize(self, _delete_files, self._paths)
+
+    def make_record(self) -> dict[Any, Any]:
+        """Return the first item as a record."""
+        values = {column.name: decode_values(column, self._tensors)[0] for column in self._layout.columns}
+        values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
+        return {name: values[name] for name in self._layout.names}
+
+    def make_frame(self) -> Any:
+        """Return the items as a DataFrame with the sample's dtypes."""
+        import pandas
+
+        if self._frame is not None:
+            return self._frame.copy()
+        series = {column.name: decode_series(column, self._tensors) for column in self._layout.columns}
+        for leaf in self._layout.leaves:
+            series[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
+        frame = pandas.DataFrame({name: series[name] for name in self._layout.names})
+        if self._layout.leaves:  # copies would share the arrays in their cells
+            return frame
+        self._frame = frame
+        return frame.copy()
+
+    def _decode_leaf(self, leaf: Leaf, row: int) -> Any:
+        item = take_row({leaf.tensor: self._tensors[leaf.tensor]}, row)
+        if leaf.form is Form.BYTES:
+            return item[leaf.tensor].tobytes()
+        if leaf.form is not Form.PATH:
+            return decode_leaf(leaf, item)
+        key = (leaf.tensor, row)
+        if key not in self._paths:
+            self._write_file(key, item[leaf.tensor], leaf.suffix)
+        return self._paths[key]
+
+    def _write_file(self, key: tuple[str, int], content: Array, suffix: str) -> None:
+        descriptor, name = tempfile.mkstemp(suffix, "ensembles-item-")
+        self._paths[key] = Path(name)
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content.data)
+
+
+def _delete_files(paths: dict[tuple[str, int], Path]) -> None:
+    for path in paths.values():
+        path.unlink(missing_ok=True)
+
+
+def select_arguments(frame: Any, names: Sequence[str | int]) -> Any:
+    """Return the arguments of a member without a function: these columns as a DataFrame, or these tensors."""
+    has_tensors = find_form(frame[names[0]].iloc[0]) is not None
+    if not has_tensors:
+        return frame[list(names)]
+    arrays = {name: np.stack([to_array(cell) for cell in frame[name]]) for name in names}
+    return arrays if len(arrays) > 1 else arrays[names[0]]

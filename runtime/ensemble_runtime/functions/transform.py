@@ -1,0 +1,236 @@
+"""The transform Functions: the user's preprocessing functions before the members, and the combine function after."""
+
+from __future__ import annotations
+
+import threading
+import zipfile
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
+from ensemble_runtime.functions.archive import read_archive
+from ensemble_runtime.functions.columns import group_rows
+from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout
+from ensemble_runtime.functions.member import concatenate, select_rows
+from ensemble_runtime.functions.records import Items, select_arguments
+from ensemble_runtime.functions.results import read_results
+from ensemble_runtime.functions.structures import flatten_arguments, to_array
+from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
+from ensemble_runtime.transforms.base import (
+    Array,
+    BatchTransform,
+    InvalidItemError,
+    OnePart,
+    Part,
+    Split,
+    Tensors,
+    Transform,
+    TransformContext,
+    TransformError,
+    take_row,
+)
+from ensemble_runtime.transforms.chain import count_rows
+
+_SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
+
+
+class _RejectedByFunctionError(InvalidItemError):
+    """A preprocessing function raised a `ValueError`. The item may be at fault, but so may the function."""
+
+    logs_traceback = True
+
+
+def load_functions(options: FunctionsOptions, context: TransformContext) -> Transform[FunctionsOptions]:
+    """Return the transform for a saved ensemble."""
+    return _BatchedFunctions(options, context) if options.batched else _ItemFunctions(options, context)
+
+
+class _Functions(Transform[FunctionsOptions]):
+    """Calls the functions on some items, and converts their results."""
+
+    def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
+        super().__init__(options, context)
+        with zipfile.ZipFile(context.files[FUNCTIONS_ROLE]) as archive:
+            layout, objects = read_archive(zipfile.Path(archive), context.threads)
+        self.layout = EnsembleLayout.model_validate_json(layout)
+        self._preprocess = objects["preprocess"]
+        self._combine = objects["combine"]
+        self._row_specs = {spec.name: spec for spec in context.parts.inputs}
+        self._lock = threading.Lock()
+        """Code from a notebook has never run in several threads, and a fast tokenizer cannot."""
+        missing = [member.member for member in self.layout.members if member.member not in context.members]
+        if options.reads_members and missing:
+            raise ValueError(f"the combine function needs member '{missing[0]}'; restore it, or save again without it")
+
+    def make_example(self) -> Tensors | None:
+        """Return the first record of the sample."""
+        path = self.context.files.get(RESULTS_ROLE)
+        if path is None:
+            return None
+        item = take_row(read_results(path, max_cases=1).cases[0].inputs, 0)
+        unpadded = [spec.name for spec in self.context.items.inputs if spec.is_unpadded]
+        return item | {name: item[name].astype(object) for name in unpadded}
+
+    def make_rows(self, items: Items) -> dict[str, Array]:
+        """Run each preprocessing function once, and return the inputs of all members."""
+        rows: dict[str, Array] = {}
+        for layout, function in zip(self.layout.functions, self._preprocess, strict=True):
+            if layout.selection is None:
+                arguments = self._call(layout.name, function, self._make_argument(items), is_reading_item=True)
+            else:
+                arguments = select_arguments(items.make_frame(), layout.selection)
+            rows |= _encode_arguments(layout, arguments)
+        counts = {name: len(np.atleast_1d(values)) for name, values in rows.items()}
+        if len(set(counts.values())) > 1:
+            listed = ", ".join(f"{count} of '{name}'" for name, count in counts.items())
+            raise TransformError(f"the members get different numbers of rows for one item: {listed}")
+        if not any(counts.values()):
+            raise InvalidItemError("the preprocessing returned no rows for this item")
+        if self.layout.packs_rows:
+            rows = {name: values[np.newaxis] for name, values in rows.items()}
+        for name, values in rows.items():
+            _check_shape("the preprocessing", values.shape[1:], self._row_specs[name])
+        return rows
+
+    def make_results(self, items: Items, outputs: Tensors) -> dict[str, Array]:
+        """Run the combine function on the outputs of the items' rows. The results have a batch axis."""
+        by_member = {}
+        for member in self.layout.members:
+            tensors = {name: outputs[format_member_output(name, member.member)] for name in member.output.tensors}
+            by_member[member.name] = decode_value(
+                member.output, take_row(tensors, 0) if member.wraps_output else tensors
+            )
+        named = name_results(self._call("combine", self._combine, by_member, self._make_argument(items)))
+        results = {}
+        for spec in self.context.items.outputs:
+            if spec.name not in named:
+                raise TransformError(f"function 'combine' returned no '{spec.name}', unlike for the sample")
+            value = named[spec.name]
+            results[spec.name] = _convert_result(
+                list(value) if _has_arrays_as_cells(value) else value, spec, self.layout
+            )
+        return results
+
+    def _make_argument(self, items: Items) -> Any:
+        return items.make_frame() if self.layout.takes_frames else items.make_record()
+
+    def _call(self, name: str, function: Callable[..., Any], *arguments: Any, is_reading_item: bool = False) -> Any:
+        try:
+            with self._lock:
+                return function(*arguments)
+        except InvalidItemError:
+            raise
+        except Exception as error:  # the user's code may raise anything
+            message = f"function '{name}' raised {summarize_error(error)}"
+            if is_reading_item and isinstance(error, ValueError):
+                raise _RejectedByFunctionError(message) from error
+            raise TransformError(message) from error
+
+
+def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:
+    try:
+        structure, leaves = flatten_arguments(arguments)
+        if structure != layout.arguments.structure:
+            raise TypeError("got other keys or constants than for the sample")
+        return encode_leaves(layout.arguments, leaves)
+    except TypeError as error:
+        raise TransformError(f"function '{layout.name}': {error}") from error
+
+
+def _has_arrays_as_cells(value: Any) -> bool:
+    return hasattr(value, "iloc") and value.dtype == object
+
+
+def _convert_result(value: Any, spec: ItemSpec, layout: EnsembleLayout) -> Array:
+    values = to_array(value) if layout.takes_frames else to_array(value)[np.newaxis]
+    if not values.size and not spec.fixed:  # an empty list has neither the dtype nor the other axes
+        dtype = object if spec.text else spec.numpy
+        has_all_axes = values.ndim == 1 + len(spec.shape)
+        return np.zeros(values.shape if has_all_axes else (1, *(max(size, 0) for size in spec.shape)), dtype)
+    _check_shape("function 'combine'", values.shape[1:], spec)
+    return values
+
+
+def _check_shape(source: str, shape: tuple[int, ...], spec: ItemSpec) -> None:
+    has_rank = len(shape) == len(spec.shape)
+    if not has_rank or any(declared not in (-1, size) for size, declared in zip(shape, spec.shape, strict=True)):
+        message = f"{source} returned '{spec.name}' in the shape {list(shape)}, expected {list(spec.shape)}"
+        raise TransformError(f"{message}; {_SAVE_AGAIN}")
+
+
+class _BatchedFunctions(_Functions, BatchTransform[FunctionsOptions]):
+    """Runs the functions once for the records of many requests."""
+
+    def preprocess(self, inputs: Tensors) -> Tensors:
+        return self._map_groups(inputs, {}, lambda items, _: self.make_rows(items))
+
+    def merge(self, inputs: Tensors, outputs: Tensors) -> Tensors:
+        return outputs if self._combine is None else self._map_groups(inputs, outputs, self.make_results)
+
+    def _map_groups(
+        self, inputs: Tensors, outputs: Tensors, function: Callable[[Items, Tensors], dict[str, Array]]
+    ) -> Tensors:
+        """Apply a function to each group of records that get the same dtypes."""
+        record = self.layout.record
+        groups = group_rows(record.columns, inputs)
+        if groups is None:
+            return function(Items(record, inputs), outputs)
+        results = []
+        for rows in groups:
+            results.append(function(Items(record, select_rows(inputs, rows)), select_rows(outputs, rows)))
+            if count_rows(results[-1]) != len(rows):
+                raise TransformError(f"a function returned {count_rows(results[-1])} rows for {len(rows)} records")
+        return concatenate(results, groups)
+
+
+class _ItemFunctions(_Functions):
+    """Runs the functions once for each record."""
+
+    def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
+        items = Items(self.layout.record, {name: values[np.newaxis] for name, values in item.items()})
+        try:
+            rows = self.make_rows(items)
+        except BaseException:
+            items.close()
+            raise
+        if self._combine is not None:
+            return _RowsOfItem(self, items, rows)
+        items.close()
+        if count_rows(rows) > 1:
+            raise TransformError(f"the preprocessing returned {count_rows(rows)} rows, which needs a combine function")
+        return OnePart(take_row(rows, 0))
+
+
+class _RowsOfItem(Split):
+    """Collects the members' outputs for all rows of one record."""
+
+    def __init__(self, functions: _Functions, items: Items, rows: Tensors) -> None:
+        self.count = count_rows(rows)
+        self._functions = functions
+        self._items = items
+        self._rows = rows
+        self._outputs: dict[int, Tensors] = {}
+
+    def parts(self) -> Iterator[Part]:
+        for row in range(self.count):
+            yield take_row(self._rows, row)
+        self._rows = {}
+
+    def add(self, index: int, outputs: Tensors) -> None:
+        self._outputs[index] = outputs
+
+    def finish(self) -> Tensors:
+        by_row = [self._outputs[row] for row in range(self.count)]
+        outputs = {}
+        for member in self._functions.layout.members:
+            for tensor in member.output.tensors:
+                name = format_member_output(tensor, member.member)
+                outputs[name] = np.stack([row[name] for row in by_row])
+        try:
+            return take_row(self._functions.make_results(self._items, outputs), 0)
+        finally:
+            self._items.close()
