@@ -7,15 +7,22 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ensemblectl.inference import Ensemble
+    from ensemblectl.saving.run import SaveReport, save
 else:
+    _MODULES = {"Ensemble": "inference", "SaveReport": "saving.run", "save": "saving.run"}
 
     def __getattr__(name: str) -> object:
         # Every command imports this package, and most do not need the API.
-        if name != "Ensemble":
+        if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from ensemblectl.inference import Ensemble
+        from importlib import import_module
 
-        return Ensemble
+        from ensemble_runtime.util.optional_dependencies import install_hint
+
+        try:
+            return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError(install_hint(error) or str(error), name=error.name) from error
 
 
-__all__ = ["Ensemble"]
+__all__ = ["Ensemble", "SaveReport", "save"]

@@ -403,7 +403,9 @@ def verify(
     address: Annotated[
         str, typer.Argument(metavar="FILE|URL", help="The manifest, or with --expected the URL of a running ensemble.")
     ],
-    data: Annotated[Path, typer.Option(help="Typical rows, in any format of `predict`.")],
+    data: Annotated[
+        Path | None, typer.Option(help="Typical rows, in any format of `predict`. An ensemble from `save` has its own.")
+    ] = None,
     expected: Annotated[
         str | None,
         typer.Option(
@@ -454,11 +456,20 @@ def verify(
 
         ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
     """
-    from ensemblectl.cli.commands.verify import show_verification
+    from ensemblectl.cli.commands.verify import show_saved_verification, show_verification
+    from ensemblectl.manifest_file import read_manifest
     from ensemblectl.verify.rows import RowSource
     from ensemblectl.verify.run import VerifyOptions
+    from ensemblectl.verify.saved import has_saved_results
 
     is_url = "://" in address
+    if data is None:
+        needs_data = is_url or expected is not None or write or not Path(address).is_file()
+        if needs_data or not has_saved_results(read_manifest(Path(address)).ensemble.spec):
+            raise typer.BadParameter("is required, except to check the results that `save` stored", param_hint="--data")
+        _select_environment(Path(address), training_env)
+        show_saved_verification(Path(address), tolerance, output)
+        return
     if is_url and expected is None:
         raise typer.BadParameter("is required with a URL, which gives no access to the models", param_hint="--expected")
     if is_url and write:

@@ -32,6 +32,8 @@ class VerificationReport:
     members: Sequence[MemberCheck] = ()
     expected: Sequence[Comparison] = ()
     """The comparison of each combined output with `--expected`."""
+    saved: Sequence[Comparison] = ()
+    """The comparison of each result with that of plain Python, for the records that `save` has stored."""
     transforms: Sequence[MemberCheck] = ()
     """The results of whole items against the library that the ensemble comes from, or the lack of such a reference."""
     approximations: Sequence[MemberCheck] = ()
@@ -55,7 +57,11 @@ class VerificationReport:
     @property
     def is_empty(self) -> bool:
         """Whether nothing could be compared with an independent reference."""
-        return not self.expected and not any(check.comparisons for check in (*self.members, *self.transforms))
+        return (
+            not self.expected
+            and not self.saved
+            and not any(check.comparisons for check in (*self.members, *self.transforms))
+        )
 
     @property
     def outcome(self) -> Outcome:
@@ -76,6 +82,8 @@ class VerificationReport:
             "expected": [comparison.model_dump(mode="json", by_alias=True) for comparison in self.expected],
             "rejectedRows": [{"row": row, "error": error} for row, error in sorted(self.rejected_rows.items())],
         }
+        if self.saved:
+            document["saved"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.saved]
         if self.row_names:
             document["rowNames"] = {str(row): name for row, name in self.row_names.items()}
         if self.expected_differences:
@@ -101,7 +109,7 @@ class VerificationReport:
 
     def describe_gaps(self, *, strict: bool) -> list[str]:
         """Return one line for each reason to fail apart from a mismatch: a failed reference, or with `strict` any."""
-        checks = [] if self.expected else [*self.members, *self.transforms]
+        checks = [] if self.expected or self.saved else [*self.members, *self.transforms]
         gaps = _describe_unverified(x for x in checks if strict or x.reason is UnverifiedReason.REFERENCE_FAILED)
         invalid_rows = {entry.row for check in self._list_checks() for entry in check.rejected_rows}
         unserved_rows = self.rejected_rows.keys() - invalid_rows
@@ -136,13 +144,16 @@ class VerificationReport:
     def _describe_totals(self) -> Iterator[str]:
         if self.rejected_rows:
             yield self._describe_rejections("the server", self.rejected_rows)
-        if len(self.members) > 1 and not self.expected and not self.covered_members:
+        if len(self.members) > 1 and not (self.expected or self.saved or self.covered_members):
             yield "only --expected checks the rule and the weights"
         counts = self._count_members()
         parts = [f"{self._count_rows():,} of {self.total_rows:,} rows compared"]
         if counts:
             verified = f"{counts[Outcome.VERIFIED]} of {counts.total()} members verified"
             parts.append(f"{verified}, {counts[Outcome.DIFFERS]} differing, {counts[Outcome.UNVERIFIED]} unverified")
+        if self.saved:
+            differs = any(comparison.is_mismatch for comparison in self.saved)
+            parts.append(f"the result {'differs from' if differs else 'matches'} that of `save`")
         if self.expected:
             differs = any(comparison.is_mismatch for comparison in self.expected)
             parts.append(f"the result {'differs from' if differs else 'matches'} --expected")
@@ -192,6 +203,8 @@ class VerificationReport:
 
     def _list_checks(self) -> list[MemberCheck]:
         checks = [*self.members, *self.transforms, *self.approximations]
+        if self.saved:
+            checks.append(MemberCheck(member="(ensemble)", library="save", comparisons=tuple(self.saved)))
         if not self.expected:
             return checks
         # With all members right, only the combination can differ.

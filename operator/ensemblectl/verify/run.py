@@ -54,6 +54,13 @@ from ensemblectl.verify.rows import (
     take_rows,
 )
 from ensemblectl.verify.samples import record_samples, store_samples
+from ensemblectl.verify.saved import (
+    CHANGED,
+    compare_with_saved,
+    has_saved_results,
+    read_saved_cases,
+    remove_saved_results,
+)
 from ensemblectl.verify.served_items import ServedItems, find_reference
 from ensemblectl.verify.training import apply_training_versions
 from ensemblectl.verify.transforms import (
@@ -108,6 +115,21 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     if spec.combination.cascade is not None or has_patch_cascade:
         note("the cascade is switched off, so that every member runs on every row")
     return _verify(manifest, options)
+
+
+def verify_saved_manifest(file: Path, tolerance: float | None) -> Verification:
+    """Serve a manifest from `save` on this machine, and compare it with the stored results of plain Python.
+
+    Raises:
+        EnsembleError: The manifest has no such results, they do not apply, or the ensemble does not start.
+    """
+    manifest = read_manifest(file)
+    cases = read_saved_cases(manifest.ensemble.spec)
+    if not cases:
+        raise UnverifiedError(f"{CHANGED}; save the ensemble again, or pass --data")
+    with start_server(remove_saved_results(manifest)) as server:
+        saved = compare_with_saved(server, cases, tolerance)
+    return Verification(VerificationReport(saved[0].rows, saved[0].rows, saved=saved))
 
 
 def update_samples(file: Path, source: RowSource) -> Path:
@@ -166,8 +188,13 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     """Check the results of whole items, and then the members on the rows that the transforms make."""
     spec = manifest.ensemble.spec
     rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
+    cases = read_saved_cases(spec)
+    if has_saved_results(spec) and not cases:
+        note(CHANGED)
+    manifest = remove_saved_results(manifest)
     with start_server(manifest) as server:
         served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
+        report = replace(report, saved=compare_with_saved(server, cases, options.tolerance))
     if options.expected is not None and "://" not in options.expected and report.expected_cause is None:
         read = partial(_read_expected, Path(options.expected), served.server, served.rows, options)
         report = replace(report, expected_cause=explain_photo_mismatch(manifest, served, report.expected, read))
@@ -181,7 +208,7 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     members, samples = check_members_on_rows(
         manifest, served, options.tolerance, compare=compare, record=record, photos=photos
     )
-    if covers_transforms(spec, members):
+    if report.saved or covers_transforms(spec, members):
         report = replace(report, transforms=[check for check in report.transforms if check.member != TRANSFORMS])
     return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
 

@@ -48,7 +48,8 @@ def apply_training_versions(
         name, mismatch = next(iter(mismatches.items()))
         report = replace(report, expected_cause=f"{name} was {mismatch}; pass --training-env")
 
-    is_proven_by_expected = bool(report.expected) and not differs_from_expected
+    matches_saved = bool(report.saved) and not any(comparison.is_mismatch for comparison in report.saved)
+    is_proven_by_expected = matches_saved or (bool(report.expected) and not differs_from_expected)
     unproven: Collection[str] = ()
     if mismatches and not is_proven_by_expected:
         proofs = _compare_with_samples(manifest, mismatches)

@@ -7,8 +7,16 @@ from pathlib import Path
 from ensemble_runtime.errors import UnverifiedError, VerificationError
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.messages import note, warn
-from ensemblectl.verify.run import VerifyOptions, verify_manifest, verify_server
+from ensemblectl.verify.run import VerifyOptions, verify_manifest, verify_saved_manifest, verify_server
 from ensemblectl.verify.samples import store_samples
+
+
+def show_saved_verification(file: Path, tolerance: float | None, output: OutputFormat) -> None:
+    """Compare a manifest from `save` with its stored results, and print the report; see `show_verification`."""
+    report = verify_saved_manifest(file, tolerance).report
+    emit(output, report.to_document(), report.render)
+    if report.is_mismatch:
+        raise VerificationError("the served predictions differ from those of `save`")
 
 
 def show_verification(address: str, options: VerifyOptions, output: OutputFormat) -> None:

@@ -1,0 +1,209 @@
+"""Reads the members and the functions that the user has passed to `save`."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any
+
+from ensemble_runtime.config.base import MAX_MEMBERS
+from ensemble_runtime.functions.layout import Call, Record
+from ensemblectl.saving.errors import SaveError
+
+_TABULAR_LIBRARIES = {"catboost", "lightgbm", "sklearn", "xgboost"}
+_MAX_NAME_LENGTH = 48
+
+
+class Kind(Enum):
+    """The kind of a model, which decides how it is stored."""
+
+    TORCH = auto()
+    KERAS = auto()
+    TABULAR = auto()
+    CALLABLE = auto()
+
+
+@dataclass(frozen=True)
+class Function:
+    """A preprocessing function, or the part of the record that some members without one receive."""
+
+    name: str
+    function: Callable[[Any], Any] | None
+    selection: tuple[str | int, ...] | None = None
+
+
+@dataclass(frozen=True)
+class Model:
+    """One member."""
+
+    name: str
+    """The user's name."""
+    member: str
+    """The name in the manifest."""
+    kind: Kind
+    original: Any
+    model: Any
+    """What is run and stored. For torch, it is a copy on the CPU in eval mode."""
+    function: int
+    """The index of its preprocessing function."""
+
+    @property
+    def is_network(self) -> bool:
+        """Whether the model takes floating-point arguments in its own dtype."""
+        return self.kind in (Kind.TORCH, Kind.KERAS)
+
+    def choose_call(self, arguments: Any) -> Call:
+        """Return how the model takes such a result of its preprocessing function."""
+        if self.kind is Kind.KERAS:
+            return Call(library="keras", float_dtype="float32")
+        if self.kind is Kind.TORCH:
+            has_doubles = any(str(parameter.dtype) == "torch.float64" for parameter in self.model.parameters())
+            takes_keywords = _takes_keywords(self.model.forward, arguments)
+            return Call(
+                library="torch", takes_keywords=takes_keywords, float_dtype="float64" if has_doubles else "float32"
+            )
+        if _list_libraries(self.model) >= {"xgboost"} and type(self.model).__name__ == "Booster":
+            return Call(library="xgboost-booster")
+        method = next((name for name in ("predict_proba", "predict") if hasattr(self.model, name)), None)
+        if self.kind is Kind.CALLABLE and callable(self.model):
+            method = None
+        function = self.model if method is None else getattr(self.model, method)
+        return Call(library="python", method=method, takes_keywords=_takes_keywords(function, arguments))
+
+
+@dataclass(frozen=True)
+class Definition:
+    """The ensemble as the user has defined it."""
+
+    models: Sequence[Model]
+    functions: Sequence[Function]
+    combine: Callable[[Any, Any], Any] | None
+    is_batched: bool
+
+    @property
+    def has_user_code(self) -> bool:
+        """Whether the user has passed any function."""
+        return self.combine is not None or any(function.function for function in self.functions)
+
+    def list_models(self, function: int) -> list[Model]:
+        """Return the members that receive the result of a function."""
+        return [model for model in self.models if model.function == function]
+
+
+def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *, is_batched: bool) -> Definition:
+    """Identify each model, and the functions that several members share.
+
+    Raises:
+        SaveError: An argument has the wrong type.
+    """
+    if not isinstance(members, Mapping) or not 1 <= len(members) <= MAX_MEMBERS:
+        raise SaveError(f'members: expected a mapping of 1 to {MAX_MEMBERS} names, such as {{"a": (model, function)}}')
+    if combine is not None and not callable(combine):
+        raise SaveError(f"combine: got a {type(combine).__name__}, expected a function; a built-in rule goes in `rule`")
+    functions: list[Function] = []
+    models: list[Model] = []
+    for name, entry in members.items():
+        original, preprocess = _split_entry(name, entry)
+        kind = _identify(name, original)
+        selection = None if preprocess is not None else _select_keys(name, original, record)
+        known = [(function.function, function.selection) for function in functions]
+        if (preprocess, selection) not in known:  # unlike `is`, this finds a bound method that was looked up twice
+            own_name = "record" if preprocess is None else getattr(preprocess, "__name__", type(preprocess).__name__)
+            label = re.sub(r"[^A-Za-z0-9_]", "", own_name)[:_MAX_NAME_LENGTH] or "function"
+            functions.append(Function(make_unique(label, [each.name for each in functions]), preprocess, selection))
+            known.append((preprocess, selection))
+        member = make_unique(to_object_name(str(name), "member"), [model.member for model in models])
+        models.append(
+            Model(name, member, kind, original, _prepare(original, kind), known.index((preprocess, selection)))
+        )
+    definition = Definition(models, functions, combine, is_batched)
+    return definition if definition.has_user_code else replace(definition, is_batched=True)
+
+
+def to_object_name(text: str, default: str) -> str:
+    """Return a text as a name that Kubernetes accepts."""
+    name = re.sub(r"[^a-z0-9]+", "-", text.lower())[:_MAX_NAME_LENGTH].strip("-")
+    return name or default
+
+
+def make_unique(name: str, taken: Collection[str]) -> str:
+    """Return the name, with a number if it is taken."""
+    unique = name
+    number = 1
+    while unique in taken:
+        number += 1
+        unique = f"{name}-{number}"
+    return unique
+
+
+def _split_entry(name: object, entry: Any) -> tuple[Any, Callable[[Any], Any] | None]:
+    if not isinstance(name, str):
+        raise SaveError(f"members: got the name {name!r}, expected a string")
+    if not isinstance(entry, tuple | list):
+        return entry, None
+    if len(entry) != 2 or not (entry[1] is None or callable(entry[1])):
+        raise SaveError(f"members['{name}']: expected a model, or (model, function); name each fold as a member")
+    return entry[0], entry[1]
+
+
+def _list_libraries(model: Any) -> set[str]:
+    return {base.__module__.partition(".")[0] for base in type(model).__mro__}
+
+
+def _identify(name: str, model: Any) -> Kind:
+    libraries = _list_libraries(model)
+    if "keras" in libraries:  # on its torch backend, a Keras model is a torch module too
+        return Kind.KERAS
+    if "torch" in libraries and hasattr(model, "parameters"):
+        return Kind.TORCH
+    if libraries & _TABULAR_LIBRARIES and hasattr(model, "predict"):
+        return Kind.TABULAR
+    if not callable(model) and not hasattr(model, "predict"):
+        raise SaveError(f"members['{name}']: got a {type(model).__name__}, expected a loaded model or a callable")
+    return Kind.CALLABLE
+
+
+def _prepare(model: Any, kind: Kind) -> Any:
+    if kind is not Kind.TORCH:
+        return model
+    from ensemblectl.saving.torch_modules import copy_for_inference
+
+    return copy_for_inference(model)
+
+
+def _select_keys(name: str, model: Any, record: Record) -> tuple[str | int, ...]:
+    """Return what a member without a function receives: the columns that it was trained on, or else all."""
+    columns = [column.name for column in record.columns]
+    features = _list_feature_names(model)
+    if features and set(features) <= set(columns):
+        return tuple(features)
+    is_mixed = bool(record.leaves) and bool(record.columns)
+    if is_mixed or any(not leaf.dtype for leaf in record.leaves):
+        raise SaveError(
+            f"members['{name}']: a record has files, or mixes tensors and columns; pass (model, function), with a "
+            "function that makes the model's input"
+        )
+    return record.names
+
+
+def _list_feature_names(model: Any) -> list[str]:
+    for attribute in ("feature_names_in_", "feature_names_", "feature_names", "feature_name"):
+        names = getattr(model, attribute, None)
+        if names is not None:
+            return list(map(str, names() if callable(names) else names))
+    return []
+
+
+def _takes_keywords(function: Callable[..., Any], arguments: Any) -> bool:
+    if not isinstance(arguments, Mapping):
+        return False
+    try:
+        inspect.signature(function).bind(**arguments)
+    except TypeError:
+        return False
+    except ValueError:  # TorchScript has no signature
+        return True
+    return True

@@ -1,0 +1,9 @@
+"""The error of `save`."""
+
+from ensemble_runtime.errors import EnsembleError
+
+
+class SaveError(EnsembleError, ValueError):
+    """The ensemble cannot be saved as it is. If the user's code raised an exception, that is the cause."""
+
+    exit_code = 65

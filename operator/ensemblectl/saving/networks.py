@@ -1,0 +1,145 @@
+"""Exports a live torch module from its real arguments, to ONNX or else with torch.export."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import sys
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.config import ModelFormat, TensorSpec
+from ensemble_runtime.functions.calls import pass_arguments
+from ensemble_runtime.functions.layout import Form, MemberLayout
+from ensemble_runtime.functions.member import concatenate
+from ensemble_runtime.functions.structures import flatten_output, rebuild
+from ensemblectl.saving.onnx_files import check_onnx_file
+from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
+
+
+class _Exportable(torch.nn.Module):  # type: ignore[misc]
+    """Gives a module the flat inputs and outputs of the pipeline."""
+
+    def __init__(self, model: Any, layout: MemberLayout) -> None:
+        super().__init__()
+        self.model = model
+        self._layout = layout
+        self.eval()
+
+    def forward(self, *tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        layout = self._layout
+        leaves = []
+        for leaf, tensor in zip(layout.arguments.leaves, tensors, strict=True):
+            value = tensor[0] if layout.packs_rows else tensor
+            value = value[:, 0] if leaf.form is Form.SERIES else value
+            leaves.append(
+                value.to(getattr(torch, str(layout.call.float_dtype))) if value.is_floating_point() else value
+            )
+        output = pass_arguments(self.model, layout.call, rebuild(layout.arguments.structure, leaves))
+        _, outputs = flatten_output(output)
+        return tuple(value.unsqueeze(0) if layout.wraps_output else value for value in outputs)
+
+
+def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
+    """Yield the ways to write a module, the best first. Each may raise anything."""
+    if any(spec.text for spec in task.inputs):
+        raise UnsuitableError("it takes texts, and only a graph of tensors can be exported")
+    module = _Exportable(task.model.model, task.layout)
+    example = dict(task.examples[0].inputs)
+    if not task.layout.runs_alone:  # an exporter takes an axis of length 1 for a fixed one
+        example = {name: values[:2] for name, values in concatenate([example, example]).items()}
+    arguments = tuple(torch.from_numpy(example[spec.name].copy()) for spec in task.inputs)
+    for write in (_trace_to_onnx, _export_to_onnx, _export_program):
+        yield partial(_write_quietly, write, task, module, arguments)
+
+
+def _write_quietly(
+    write: Callable[..., StoredMember], task: Task, module: Any, arguments: Sequence[Any]
+) -> StoredMember:
+    with _silence_exporters(), torch.no_grad():
+        return write(task, module, arguments)
+
+
+@contextmanager
+def _silence_exporters() -> Iterator[None]:
+    """Hide their progress, their warnings, and the graphs that they print when they fail."""
+    disabled = logging.root.manager.disable
+    logging.disable(logging.CRITICAL)
+    sys.stdout.flush()
+    stdout = os.dup(1)
+    try:
+        with Path(os.devnull).open("wb") as nothing:
+            os.dup2(nothing.fileno(), 1)  # the tracer prints from C++
+        with warnings.catch_warnings(action="ignore"), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+            yield
+    finally:
+        os.dup2(stdout, 1)
+        os.close(stdout)
+        logging.disable(disabled)
+
+
+def _list_dynamic_axes(spec: TensorSpec, task: Task) -> dict[int, str]:
+    batch = {} if task.layout.runs_alone else {0: "rows"}
+    return batch | {axis: f"length{axis}" for axis, size in enumerate(spec.shape, start=1) if size == -1}
+
+
+def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    """The tracer is many times as fast as torch.export, but records only the branch that the example takes."""
+    path = task.make_path(".onnx")
+    axes = {spec.name: _list_dynamic_axes(spec, task) for spec in task.inputs}
+    for spec in task.outputs:  # an output's lengths need not be those of an input
+        own = _list_dynamic_axes(spec, task)
+        axes[spec.name] = {axis: f"{spec.name}_{name}" if axis else name for axis, name in own.items()}
+    with warnings.catch_warnings(record=True, action="always", category=torch.jit.TracerWarning) as caught:
+        torch.onnx.export(module, arguments, path, dynamo=False, dynamic_axes=axes, **_name_tensors(task))
+    torch_folder = Path(torch.__file__).parent
+    for warning in caught or ():
+        is_from_torch = Path(warning.filename).is_relative_to(torch_folder)  # its checks of shapes are harmless
+        if warning.category is torch.jit.TracerWarning and not is_from_torch:
+            raise UnsuitableError(f"{warning.filename}:{warning.lineno} reads a tensor in Python")
+    return _describe_onnx_file(task, path)
+
+
+def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    path = task.make_path(".onnx")
+    axes = (tuple(_list_dynamic_axes(spec, task) for spec in task.inputs),)
+    try:
+        program = torch.onnx.export(module, arguments, dynamo=True, dynamic_shapes=axes, **_name_tensors(task))
+    except torch.onnx.OnnxExporterError as error:  # its message is only general advice
+        raise error.__cause__ or error from None
+    program.save(path)
+    return _describe_onnx_file(task, path)
+
+
+def _name_tensors(task: Task) -> dict[str, list[str]]:
+    return {"input_names": [spec.name for spec in task.inputs], "output_names": [spec.name for spec in task.outputs]}
+
+
+def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
+    taken = check_onnx_file(task, path, {spec.name: spec.name for spec in task.inputs})
+    return StoredMember(path, {"format": ModelFormat.ONNX}, inputs=taken)
+
+
+def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    axes = tuple(dict.fromkeys(_list_dynamic_axes(spec, task), torch.export.Dim.DYNAMIC) for spec in task.inputs)
+    program = torch.export.export(module, tuple(arguments), dynamic_shapes=(axes,), strict=False)
+    exported = program.module()
+    for example in task.examples:
+        outputs = exported(*(torch.from_numpy(example.inputs[spec.name].copy()) for spec in task.inputs))
+        check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
+    path = task.make_path(".pt2")
+    program.example_inputs = (tuple(map(torch.zeros_like, arguments)), {})  # the real ones are the user's data
+    torch.export.save(program, path)
+    positions = {
+        "inputs": {spec.name: str(index) for index, spec in enumerate(task.inputs)},
+        "outputs": {spec.name: str(index) for index, spec in enumerate(task.outputs)},
+    }
+    return StoredMember(path, {"format": ModelFormat.TORCH_EXPORT}, positions)

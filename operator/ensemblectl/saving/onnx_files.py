@@ -1,0 +1,74 @@
+"""Checks an exported ONNX file against plain Python, and writes a Keras model through `ensemblectl export`."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.config import ModelFormat
+from ensemble_runtime.storage.external_data import list_model_files
+from ensemblectl.export.commands import EXPORT, ExportRequest
+from ensemblectl.host.client import run_runtime_command
+from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
+
+_NUMPY_TYPES = {"tensor(float)": "float32", "tensor(double)": "float64"}
+
+
+def _open_session(path: Path) -> Any:
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = 4  # a failure is reported once, as an exception
+    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+
+
+def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[str]:
+    """Run all examples, and return the inputs that the graph takes. `names` has its own name for each input.
+
+    Raises:
+        Exception: The file does not reproduce plain Python.
+    """
+    session = _open_session(path)
+    types = {tensor.name: tensor.type.replace("tensor(", "").removesuffix(")") for tensor in session.get_inputs()}
+    types |= {tensor.name: _NUMPY_TYPES[tensor.type] for tensor in session.get_inputs() if tensor.type in _NUMPY_TYPES}
+    taken = [name for name, own in names.items() if own in types]  # an exporter drops the unused ones
+    if not taken:
+        raise UnsuitableError("its outputs do not depend on its inputs")
+    for example in task.examples:
+        feed = {names[name]: example.inputs[name].astype(types[names[name]]) for name in taken}
+        check_outputs(example.outputs, session.run(None, feed), tolerances.FP32.relative)
+    return taken
+
+
+def write_keras(task: Task) -> StoredMember:
+    """Export a Keras model. The export runs in a process of its own, because it needs Keras's torch backend."""
+    if task.layout.runs_alone or len(task.inputs) != len(task.layout.arguments.leaves):
+        raise UnsuitableError("only a Keras model that maps numeric rows to rows can be exported")
+    with tempfile.TemporaryDirectory(dir=task.folder) as name:
+        file = Path(name, "model.keras")
+        task.model.model.save(file)
+        (exported,) = run_runtime_command(EXPORT, ExportRequest(repository=str(file), folder=str(Path(name, "onnx"))))
+        path = task.make_path("") / "model.onnx"  # the graph refers to its external weights by their name
+        path.parent.mkdir()
+        for part in list_model_files(Path(exported["file"])):
+            part.rename(path.parent / part.name)
+    session = _open_session(path)
+    names = _match_keras_inputs(task, [tensor.name for tensor in session.get_inputs()])
+    check_onnx_file(task, path, names)
+    outputs = {spec.name: tensor.name for spec, tensor in zip(task.outputs, session.get_outputs(), strict=True)}
+    return StoredMember(path, {"format": ModelFormat.ONNX}, {"inputs": names, "outputs": outputs})
+
+
+def _match_keras_inputs(task: Task, own_names: list[str]) -> dict[str, str]:
+    """Keras matches a mapping to its inputs by their names, or else in the order of the sorted keys."""
+    tensors = [spec.name for spec in task.inputs]
+    keys = list(map(str, task.layout.arguments.structure.keys))
+    if not keys:
+        return dict(zip(tensors, own_names, strict=True))
+    by_key = (
+        {key: key for key in keys} if set(keys) == set(own_names) else dict(zip(sorted(keys), own_names, strict=True))
+    )
+    return {tensor: by_key[key] for tensor, key in zip(tensors, keys, strict=True)}

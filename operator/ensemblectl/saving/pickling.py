@@ -1,0 +1,254 @@
+"""Pickles the user's functions with cloudpickle, together with their own modules, and without the members' weights.
+
+A module and a member are both reduced to the attributes that the pickled code names. That leaves behind the training
+data and the models that a script holds in its globals. Each attribute may bring further code with further names, so
+pickling repeats until it finds nothing new.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.functions.archive import MODULES_KEY, Header, MemberStandIn
+from ensemble_runtime.functions.layout import Form, Value
+from ensemblectl.saving.definition import Kind, Model
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.user_code import (
+    import_user_package,
+    is_user_module,
+    list_imports,
+    list_names,
+    pin_packages,
+    read_source_lines,
+)
+
+LARGE_BYTES = 5 * 2**20
+_MODULE_ATTRIBUTES = {"__file__", "__package__"}
+
+
+@dataclass(frozen=True)
+class Pickled:
+    """A pickle, and what loading it needs."""
+
+    content: bytes
+    header: Header
+    large_objects: Mapping[str, int] = field(default_factory=dict)
+    """The size in bytes of each large object that a function has captured, by its name."""
+
+
+@dataclass
+class _Findings:
+    """What the passes have found so far."""
+
+    functions: set[FunctionType] = field(default_factory=set)
+    """Those that are pickled with their code."""
+    names: set[str] = field(default_factory=set)
+    packages: set[str] = field(default_factory=set)
+    user_modules: dict[str, ModuleType] = field(default_factory=dict)
+    """Those that a function imports when it runs."""
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: Any, findings: _Findings, members: Mapping[int, str]) -> None:
+        """`members` has the name of each member by the `id` of its model."""
+        super().__init__(file)
+        self._findings = findings
+        self._members = members
+
+    def reducer_override(self, obj: Any) -> Any:
+        findings = self._findings
+        if id(obj) in self._members:
+            return MemberStandIn, (self._members[id(obj)],), _read_light_attributes(obj, findings.names)
+        if is_user_module(obj):
+            kept = findings.names | _MODULE_ATTRIBUTES
+            attributes = {name: value for name, value in vars(obj).items() if name in kept}
+            # An empty path makes a package importable without its folder.
+            return ModuleType, (obj.__name__,), attributes | ({"__path__": []} if "__path__" in vars(obj) else {})
+        module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
+        findings.packages.add(module)
+        reduced = super().reducer_override(obj)
+        if isinstance(obj, FunctionType) and reduced is not NotImplemented and obj not in findings.functions:
+            self._record_function(obj)
+        return reduced
+
+    def _record_function(self, function: FunctionType) -> None:
+        findings = self._findings
+        findings.functions.add(function)
+        findings.names |= list_names(function)
+        for name in list_imports(function):
+            findings.packages.add(name)
+            findings.user_modules |= {module.__name__: module for module in import_user_package(name)}
+
+
+def _get_module_name(obj: object) -> str:
+    owner = obj if isinstance(obj, type) or inspect.isroutine(obj) else type(obj)
+    # Extension modules such as cv2 do not always name themselves in their functions.
+    parent = getattr(owner, "__self__", None)
+    return str(parent.__name__ if isinstance(parent, ModuleType) else getattr(owner, "__module__", None) or "builtins")
+
+
+def _read_light_attributes(model: Any, names: set[str]) -> dict[str, Any]:
+    attributes = {}
+    for name in sorted(names):
+        with suppress(Exception):  # most names are no attributes of this model, and a property may raise anything
+            value = getattr(model, name)
+            has_weights = hasattr(value, "parameters") and next(iter(value.parameters()), None) is not None
+            is_library_method = isinstance(value, MethodType) and not is_user_module(inspect.getmodule(value))
+            if not (name.startswith("__") or has_weights or is_library_method):
+                attributes[name] = value
+    return attributes
+
+
+class _Counter(io.RawIOBase):
+    """A file that only counts the bytes that are written to it."""
+
+    size = 0
+
+    def write(self, data: Any) -> int:
+        count = memoryview(data).nbytes
+        self.size += count
+        return count
+
+
+@contextmanager
+def _pickling_user_modules_by_value() -> Iterator[None]:
+    registered = cloudpickle.list_registry_pickle_by_value()
+    modules = [
+        module for name, module in list(sys.modules.items()) if name not in registered and is_user_module(module)
+    ]
+    modules = list({module.__name__: module for module in modules if module.__name__ in sys.modules}.values())
+    for module in modules:
+        cloudpickle.register_pickle_by_value(module)
+    try:
+        yield
+    finally:
+        for module in modules:
+            cloudpickle.unregister_pickle_by_value(module)
+
+
+def _dump(file: Any, value: object, findings: _Findings, members: Mapping[int, str]) -> None:
+    with _pickling_user_modules_by_value():
+        _Pickler(file, findings, members).dump(value)
+
+
+def pickle_objects(
+    subject: str,
+    objects: Mapping[str, Any],
+    values: Sequence[Value],
+    *,
+    members: Sequence[Model] = (),
+    needs_pandas: bool = False,
+) -> Pickled:
+    """Pickle the objects of an archive.
+
+    Args:
+        subject: What they are, for messages.
+        values: What they receive and return, whose types may need packages too.
+        members: The models whose weights stay out.
+        needs_pandas: Whether they receive a DataFrame.
+
+    Raises:
+        SaveError: Something cannot be pickled.
+    """
+    names_by_id = _index_members(members)
+    findings = _Findings(packages={"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])})
+    while True:
+        known = len(findings.functions)
+        file = io.BytesIO()
+        try:
+            _dump(file, {**objects, MODULES_KEY: dict(findings.user_modules)}, findings, names_by_id)
+        except Exception as error:  # an object's own methods may raise anything
+            culprits = [name for name, size in _measure_captured(objects, findings, names_by_id) if size is None]
+            cause = f"`{culprits[-1]}`" if culprits else "an object that is referred to"
+            remedy = "create it within the function, or capture only the values that are needed"
+            raise SaveError(f"{subject}: {cause} cannot be pickled ({summarize_error(error)}); {remedy}") from error
+        if len(findings.functions) == known:
+            break
+    header = Header(pins=pin_packages(findings.packages), sources=read_source_lines(findings.functions))
+    sizes = _measure_captured(objects, findings, names_by_id) if file.tell() >= LARGE_BYTES and members else ()
+    return Pickled(file.getvalue(), header, {name: size for name, size in sizes if size and size >= LARGE_BYTES})
+
+
+def pickle_estimator(estimator: Any) -> Pickled:
+    """Pickle a scikit-learn estimator alone, with the user's own steps."""
+    findings = _Findings()
+    while True:
+        known = len(findings.functions)
+        file = io.BytesIO()
+        _dump(file, estimator, findings, {})
+        if findings.user_modules:
+            raise ImportError(f"a step imports {next(iter(findings.user_modules))} when it runs")
+        if len(findings.functions) == known:
+            return Pickled(file.getvalue(), Header(pins=pin_packages(findings.packages, has_code=bool(known))))
+
+
+def _index_members(members: Sequence[Model]) -> dict[int, str]:
+    names = {}
+    for model in members:
+        if model.kind is not Kind.CALLABLE:  # a callable may be the object whose method preprocesses
+            names[id(model.original)] = model.name
+        if model.kind is Kind.TORCH:
+            from ensemblectl.saving.torch_modules import unwrap_module
+
+            names[id(unwrap_module(model.original))] = model.name
+    return names
+
+
+def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:
+    for leaf in (leaf for value in values for leaf in value.leaves):
+        if leaf.columns:
+            yield "pandas"
+        elif leaf.form is Form.TORCH:
+            yield "torch"
+
+
+def _measure_captured(
+    objects: Mapping[str, Any], findings: _Findings, members: Mapping[int, str]
+) -> Iterator[tuple[str, int | None]]:
+    """Yield the name of each object that a function has captured, and its pickled size, or None if that fails."""
+    captured: dict[str, Any] = {}
+    for function in findings.functions:
+        with suppress(ValueError):  # a cell may be empty
+            variables = inspect.getclosurevars(function)
+            captured |= {**variables.globals, **variables.nonlocals}
+        captured |= {name: function.__globals__[name] for name in list_names(function) if name in function.__globals__}
+        parameters = inspect.signature(function).parameters.values()
+        captured |= {each.name: each.default for each in parameters if each.default is not each.empty}
+    for value in objects.values():
+        for function in value if isinstance(value, list) else [value]:
+            captured |= _list_bound_values(function)
+    for module in list(filter(is_user_module, captured.values())):
+        captured |= {
+            f"{module.__name__}.{name}": value for name, value in vars(module).items() if name in findings.names
+        }
+    for name, value in captured.items():
+        if isinstance(value, FunctionType | ModuleType | type):  # what these hold is listed by itself
+            continue
+        counter = _Counter()
+        try:
+            _Pickler(counter, _Findings(names=set(findings.names)), members).dump(value)
+        except Exception:  # an object's own methods may raise anything
+            yield name, None
+        else:
+            yield name, counter.size
+
+
+def _list_bound_values(function: Any) -> dict[str, Any]:
+    """Return the values that a `partial`, a method or a callable object holds."""
+    if isinstance(function, partial):
+        return {**{f"argument {index}": value for index, value in enumerate(function.args)}, **function.keywords}
+    owner = getattr(function, "__self__", function)
+    if isinstance(owner, FunctionType | ModuleType):
+        return {}
+    return {f"self.{name}": value for name, value in getattr(owner, "__dict__", {}).items()}

@@ -1,0 +1,183 @@
+"""Runs the ensemble as plain Python: the user's functions and models, on the user's own values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.functions.calls import call_model
+from ensemble_runtime.functions.layout import Call, Form, Structure
+from ensemble_runtime.functions.records import select_arguments
+from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild, to_array
+from ensemble_runtime.functions.values import name_results
+from ensemble_runtime.transforms.base import Array
+from ensemblectl.saving.definition import Definition, Model
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.sample import Sample
+
+Result = Mapping[str, Array]
+"""The named results of one record."""
+
+
+@dataclass(frozen=True)
+class Flat:
+    """A model's arguments or its output, as arrays and tables with the structure around them."""
+
+    structure: Structure
+    leaves: Sequence[Any]
+
+    def copy_value(self) -> Any:
+        """Return the whole value as a copy, because the user's code may modify it."""
+        return rebuild(self.structure, map(copy_leaf, self.leaves))
+
+    def take_row(self, row: int) -> Flat:
+        """Return one row of each leaf, with its batch axis."""
+        rows = slice(row, row + 1)
+        return Flat(self.structure, [leaf.iloc[rows] if is_table(leaf) else leaf[rows] for leaf in self.leaves])
+
+
+@dataclass(frozen=True)
+class Run:
+    """One call of the whole ensemble."""
+
+    sample: Sample
+    arguments: Sequence[Flat]
+    """The result of each preprocessing function."""
+    outputs: Mapping[str, Flat]
+    """By the user's name of each member."""
+    results: Sequence[Result]
+    """For each record. It is empty without a combine function."""
+
+    @property
+    def size(self) -> int:
+        """About the bytes of its arrays."""
+        leaves = [leaf for flat in (*self.arguments, *self.outputs.values()) for leaf in flat.leaves]
+        arrays = [*leaves, *(values for result in self.results for values in result.values())]
+        return sum(getattr(values, "nbytes", 0) for values in arrays)
+
+
+def is_table(leaf: Any) -> bool:
+    """Return whether a leaf is a DataFrame or a Series."""
+    return find_form(leaf) in (Form.FRAME, Form.SERIES)
+
+
+def copy_leaf(value: Any) -> Any:
+    """Return a copy of an array, a tensor, a list or a table, and any other value itself."""
+    if find_form(value) is Form.TORCH:
+        return value.detach().clone()
+    return value.copy() if find_form(value) is not None and hasattr(value, "copy") else value
+
+
+@contextmanager
+def _running(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # the user's code may raise anything
+        raise SaveError(f"{subject} fails on `data`: {summarize_error(error)}") from error
+
+
+class PlainEnsemble:
+    """Calls the user's code. Each method raises `SaveError` if that fails, or breaks the contract of `save`."""
+
+    def __init__(self, definition: Definition) -> None:
+        self.definition = definition
+        self.calls: dict[str, Call] = {}
+        """How each member is called, once it has run."""
+
+    def run(self, sample: Sample) -> Run:
+        """Run the whole ensemble. Unless the functions are batched, the sample has one record."""
+        arguments = self.preprocess(sample)
+        outputs = {model.name: self.predict(model, arguments[model.function]) for model in self.definition.models}
+        return Run(sample, arguments, outputs, self.combine(sample, outputs))
+
+    def preprocess(self, sample: Sample) -> list[Flat]:
+        """Return the result of each preprocessing function."""
+        results = []
+        rows = {}
+        for function in self.definition.functions:
+            subject = f"function '{function.name}'"
+            with _running(subject):
+                if function.function is None:
+                    value = select_arguments(sample.frame, function.selection or ())
+                else:
+                    value = function.function(self._make_argument(sample))
+            flat = _flatten(subject, value)
+            rows[function.name] = _count_rows(subject, flat)
+            results.append(flat)
+        self._check_rows(rows, len(sample.records))
+        return results
+
+    def predict(self, model: Model, arguments: Flat) -> Flat:
+        """Return one member's output."""
+        value = arguments.copy_value()
+        if model.name not in self.calls:
+            self.calls[model.name] = model.choose_call(value)
+        with _running(f"member '{model.name}'"):
+            structure, arrays = call_model(model.model, self.calls[model.name], value)
+        if not arrays:
+            raise SaveError(f"member '{model.name}' returns no array or tensor")
+        return Flat(structure, arrays)
+
+    def combine(self, sample: Sample, outputs: Mapping[str, Flat]) -> list[Result]:
+        """Return the result of each record."""
+        if self.definition.combine is None:
+            return []
+        values = {name: flat.copy_value() for name, flat in outputs.items()}
+        with _running("function 'combine'"):
+            named = name_results(self.definition.combine(values, self._make_argument(sample)))
+            if not self.definition.is_batched:
+                return [{name: to_array(value) for name, value in named.items()}]
+            columns = {name: [to_array(row) for row in value] for name, value in named.items()}
+        count = len(sample.records)
+        for name, rows in columns.items():
+            if len(rows) != count:
+                raise SaveError(
+                    f"function 'combine': got {len(rows)} rows of '{name}', expected one for each of {count}"
+                )
+        return [{name: rows[row] for name, rows in columns.items()} for row in range(count)]
+
+    def _make_argument(self, sample: Sample) -> Any:
+        if not self.definition.is_batched:
+            return {name: copy_leaf(value) for name, value in sample.records[0].items()}
+        frame = sample.frame.copy()
+        for name, value in sample.records[0].items():
+            if find_form(value) is not None:
+                frame[name] = np.fromiter(map(copy_leaf, frame[name]), object)
+        return frame
+
+    def _check_rows(self, rows: Mapping[str, int], records: int) -> None:
+        listed = ", ".join(f"{count} from '{name}'" for name, count in rows.items())
+        counts = set(rows.values())
+        if self.definition.is_batched and counts != {records}:
+            raise SaveError(f"with batched=True, a function returns one row for each of its {records}; got {listed}")
+        if len(counts) > 1:
+            raise SaveError(f"the members get different numbers of rows for one item: {listed}; make them equal")
+        if self.definition.combine is None and counts != {records}:
+            raise SaveError(
+                f"a rule combines members and not rows, but one item has several: {listed}; pass `combine` with a "
+                "function that merges them, or give a single row a batch axis with `x[None]`"
+            )
+
+
+def _flatten(subject: str, value: Any) -> Flat:
+    try:
+        structure, leaves = flatten_arguments(value)
+    except TypeError as error:
+        remedy = "move the step that makes it into the member, as a pipeline or a function"
+        raise SaveError(f"{subject}: {error}; {remedy}") from error
+    return Flat(structure, [copy_leaf(leaf) for leaf in leaves])  # the function may reuse a buffer
+
+
+def _count_rows(subject: str, flat: Flat) -> int:
+    counts = {len(leaf) if np.ndim(leaf) else 0 for leaf in flat.leaves}
+    if len(counts) != 1 or 0 in counts:
+        raise SaveError(
+            f"{subject}: got arrays with {sorted(counts)} rows, expected the same number in all, and at least one; "
+            "give a single row a batch axis with `x[None]`, and put a text into a list"
+        )
+    return counts.pop()

@@ -1,0 +1,167 @@
+"""Tries records that the sample lacks: missing values, longer texts, and tensors and files of other sizes.
+
+The sample sets types, but not limits. An axis is therefore variable if plain Python accepts another size on it. A probe
+on which plain Python fails says nothing, and is dropped.
+"""
+
+from __future__ import annotations
+
+import wave
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from ensemble_runtime.functions.columns import get_null
+from ensemble_runtime.functions.layout import Column, Form, Leaf, Record
+from ensemble_runtime.functions.structures import to_array
+from ensemble_runtime.functions.values import decode_leaf
+from ensemble_runtime.transforms.base import Array
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.plain import PlainEnsemble, Run, is_table
+from ensemblectl.saving.sample import Sample, list_free_texts
+
+MAX_PROBED_COLUMNS = 32
+_MEDIUM_WORDS = 150
+_LONG_WORDS = 20_000
+"""More than any tokenizer's limit."""
+_LARGE_SIDE = 1024
+"""A photo with a longer side is shrunk, and a smaller one enlarged."""
+
+
+@dataclass(frozen=True)
+class Probes:
+    """The probes that plain Python has accepted."""
+
+    missing: Sequence[Run]
+    """Records with missing values and empty texts. They are verified like those of the sample."""
+    resized: Sequence[Run]
+    """Records of other sizes. They only show which axes vary."""
+    longest_text: Run | None
+    """If the functions truncate texts: the one of `resized` whose text is longer than they keep."""
+
+
+def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Path) -> Probes:
+    """Vary the first record. `folder` receives the files of other sizes."""
+    texts = list_free_texts(layout)
+    missing = _probe_nulls(plain, sample, layout.columns)
+    missing += _run_all(plain, sample, [{column.name: "" for column in texts}] if texts else [])
+
+    changes: list[dict[Any, Any]] = []
+    for leaf in layout.leaves:
+        changes += _resize_leaf(leaf, sample.records[0][leaf.tensor], folder)
+    longest = []
+    if texts:
+        changes.append(_lengthen_texts(sample, texts, _MEDIUM_WORDS))
+        if _truncates_texts(plain, sample, texts):  # otherwise a model would get a huge input
+            longest = _run_all(plain, sample, [_lengthen_texts(sample, texts, _LONG_WORDS)])
+
+    original = _list_shapes(plain.run(sample.take([0])), layout)
+    resized = [run for run in (*_run_all(plain, sample, changes), *longest) if _list_shapes(run, layout) != original]
+    has_longest = bool(longest and resized) and resized[-1] is longest[0]
+    return Probes(missing, resized, longest[0] if has_longest else None)
+
+
+def _list_shapes(run: Run, layout: Record) -> list[tuple[int, ...]]:
+    tensors = [run.sample.records[0][leaf.tensor] for leaf in layout.leaves if leaf.dtype]
+    leaves = [leaf for flat in (*run.arguments, *run.outputs.values()) for leaf in flat.leaves]
+    results = [values for result in run.results for values in result.values()]
+    return [np.shape(values) for values in (*tensors, *leaves, *results)]
+
+
+def _probe_nulls(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> list[Run]:
+    nulls = {column.name: get_null(column) for column in columns}
+    runs = _run_all(plain, sample, [nulls] if nulls else [])
+    if runs or len(nulls) == 1:
+        return runs
+    return _run_all(plain, sample, [{name: null} for name, null in nulls.items()][:MAX_PROBED_COLUMNS])
+
+
+def _run_all(plain: PlainEnsemble, sample: Sample, changes: Sequence[dict[Any, Any]]) -> list[Run]:
+    runs = []
+    for change in changes:
+        with suppress(SaveError):
+            run = plain.run(sample.change_first(change))
+            if _is_servable(run):
+                runs.append(run)
+    return runs
+
+
+def _is_servable(run: Run) -> bool:
+    """Return whether no array is empty or holds None, and no member has returned NaN. The server rejects those."""
+    arguments = [to_array(leaf) for flat in run.arguments for leaf in flat.leaves if not is_table(leaf)]
+    outputs = [values for flat in run.outputs.values() for values in flat.leaves]
+    results = [values for result in run.results for values in result.values()]
+    if any(map(_has_objects, (*arguments, *outputs, *results))):
+        return False
+    are_finite = all(np.isfinite(values).all() for values in outputs if values.dtype.kind == "f")
+    return are_finite and all(values.size for values in (*arguments, *outputs))
+
+
+def _has_objects(values: Array) -> bool:
+    return values.dtype.kind == "O" and not all(isinstance(value, str) for value in values.flat)
+
+
+def _lengthen_texts(sample: Sample, columns: Sequence[Column], count: int) -> dict[Any, Any]:
+    """Return each text repeated to so many words. A short label stays, unless there is no other text."""
+    words = {}
+    for column in columns:
+        texts = [record[column.name] for record in sample.records if isinstance(record[column.name], str)]
+        words[column.name] = max(texts, key=len, default="").split() or ["word"]
+    sentences = {name: own for name, own in words.items() if len(own) > 1} or words
+    return {name: " ".join(np.resize(own, count).tolist()) for name, own in sentences.items()}
+
+
+def _truncates_texts(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> bool:
+    """Return whether the functions' results are numbers whose shapes stop growing with the texts."""
+    shapes = []
+    for count in (_LONG_WORDS, 2 * _LONG_WORDS):
+        try:
+            results = plain.preprocess(sample.change_first(_lengthen_texts(sample, columns, count)))
+        except SaveError:
+            return False
+        arrays = [to_array(leaf) for flat in results for leaf in flat.leaves]
+        if any(values.dtype.kind == "O" for values in arrays):
+            return False
+        shapes.append([values.shape for values in arrays])
+    return shapes[0] == shapes[1]
+
+
+def _resize_leaf(leaf: Leaf, value: Any, folder: Path) -> Iterator[dict[Any, Any]]:
+    if leaf.form is Form.PATH:
+        copies = [
+            *_resize_photo(Path(value), folder / leaf.tensor),
+            *_lengthen_sound(Path(value), folder / leaf.tensor),
+        ]
+        yield from ({leaf.tensor: copy} for copy in copies)
+    elif leaf.dtype:
+        values = to_array(value)
+        for axis in range(values.ndim):
+            yield {leaf.tensor: decode_leaf(leaf, {leaf.tensor: np.concatenate([values, values], axis)})}
+
+
+def _resize_photo(path: Path, folder: Path) -> list[Path]:
+    copies = []
+    with suppress(OSError, ValueError), Image.open(path) as photo:  # it may be any other file
+        for axis in (0, 1):
+            size = list(photo.size)
+            size[axis] = size[axis] // 2 if size[axis] > _LARGE_SIDE else 2 * size[axis]
+            copy = folder / str(axis) / path.name
+            copy.parent.mkdir(parents=True)
+            photo.resize((size[0], size[1])).save(copy, photo.format)
+            copies.append(copy)
+    return copies
+
+
+def _lengthen_sound(path: Path, folder: Path) -> list[Path]:
+    with suppress(wave.Error, EOFError), wave.open(str(path)) as sound:
+        folder.mkdir(parents=True, exist_ok=True)
+        with wave.open(str(folder / path.name), "w") as copy:
+            copy.setparams(sound.getparams())
+            copy.writeframes(2 * sound.readframes(sound.getnframes()))
+        return [folder / path.name]
+    return []

@@ -1,0 +1,36 @@
+"""The result of `save`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class SaveReport:
+    """What `save` has written and checked. Its text is what `save` has printed."""
+
+    manifest: Path
+    formats: Mapping[str, str]
+    """The format of each member, by its name in `members`."""
+    records: int
+    """The number of records of `data` whose results are stored."""
+    total_records: int
+    largest_difference: float | None
+    """Between the served results and those of plain Python; None with `verify=False`."""
+    warnings: Sequence[str]
+    """What is not accelerated, what is large, and what was guessed or limited."""
+
+    def __str__(self) -> str:
+        formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
+        records = f"{self.records:,} of {self.total_records:,}" if self.records < self.total_records else self.records
+        outcome = f"not served yet; on Linux, run `ensemblectl verify {self.manifest}`"
+        if self.largest_difference is not None:
+            outcome = f"the server matches plain Python on {records} records, within {self.largest_difference:.2g}"
+        lines = [f"saved {self.manifest} (members: {formats})", outcome, *(f"warning: {x}" for x in self.warnings)]
+        return "\n".join(lines)
+
+    def _ipython_display_(self) -> None:
+        """Show nothing in a notebook, where the text has just been printed."""

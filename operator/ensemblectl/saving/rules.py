@@ -1,0 +1,156 @@
+"""Applies `rule` and `weights`, for an ensemble without a combine function."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.trees.backend import format_class
+from ensemble_runtime.combine.outputs import combine_outputs
+from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, Rule, TensorSpec
+from ensemble_runtime.config.rules import builtin_rules, rule_traits
+from ensemble_runtime.members.postprocess import sigmoid, softmax
+from ensemble_runtime.transforms.base import Array
+from ensemblectl.messages import format_names
+from ensemblectl.saving.definition import Model
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.outputs import MemberOutputs, are_distributions
+from ensemblectl.saving.sample import encode_texts
+from ensemblectl.saving.tabular import is_classifier
+
+
+@dataclass(frozen=True)
+class Weighting:
+    """A built-in rule, and each member's weight."""
+
+    rule: str
+    weights: Sequence[float]
+
+
+@dataclass(frozen=True)
+class RuleSetup:
+    """The part of a manifest that applies a built-in rule."""
+
+    combination: Combination
+    outputs: Sequence[TensorSpec]
+    weights: Sequence[float]
+    logits: frozenset[str]
+    """The user's names of the members whose outputs are logits."""
+
+    def compute_results(self, members: Sequence[MemberOutputs], run: int) -> dict[str, Array]:
+        """Apply the rule to the plain outputs of one run."""
+        values = []
+        for leaf, spec in enumerate(self.outputs):
+            arrays = []
+            for member in members:
+                own = member.outputs[run].leaves[leaf]
+                own = encode_texts(own[np.newaxis] if member.is_wrapped else own).astype(spec.numpy)
+                if member.model.name in self.logits:
+                    own = sigmoid(own) if spec.has_sigmoid else softmax(own)
+                arrays.append(own)
+            values.append(np.stack(arrays))
+        combined = combine_outputs(self.outputs, self.combination, self.weights, values)
+        return {spec.name: results for spec, results in zip(self.outputs, combined, strict=True)}
+
+
+def read_weighting(
+    rule: str | None, weights: Mapping[str, float] | Sequence[float] | None, names: Sequence[str]
+) -> Weighting:
+    """Check the arguments `rule` and `weights`.
+
+    Raises:
+        SaveError: One is invalid, or the rule would ignore the weights.
+    """
+    valid = builtin_rules(lambda traits: not traits.needs_model and traits.kind is None)
+    chosen = next((name for name in valid if name.lower() == str(rule or Rule.MEAN).lower()), None)
+    if chosen is None:
+        raise SaveError(f"rule: got {rule!r}, expected one of {', '.join(valid)}; or pass `combine` with a function")
+    if weights is None:
+        return Weighting(chosen, [1.0] * len(names))
+    traits = rule_traits(chosen)
+    if not traits.weighted and traits.weighted_variant is None:
+        raise SaveError(f"weights: the rule {chosen} has no weights; remove them, or pass `combine` with a function")
+    return Weighting(str(traits.weighted_variant or chosen), _read_weights(weights, names))
+
+
+def _read_weights(weights: Mapping[str, float] | Sequence[float], names: Sequence[str]) -> list[float]:
+    if len(weights) != len(names) or (isinstance(weights, Mapping) and weights.keys() != set(names)):
+        raise SaveError(f"weights: expected one for each of {format_names(names)}")
+    numbers = [float(weights[name]) for name in names] if isinstance(weights, Mapping) else list(map(float, weights))
+    if not (np.isfinite(numbers).all() and min(numbers) >= 0 and max(numbers) > 0):
+        raise SaveError(f"weights: got {numbers}, expected finite numbers of at least 0, and one above it")
+    return numbers
+
+
+def set_up_rule(
+    weighting: Weighting, members: Sequence[MemberOutputs], outputs: Sequence[TensorSpec], notes: list[str]
+) -> RuleSetup:
+    """Decide whether the rule combines class probabilities, which allows a cascade, or plain values.
+
+    Raises:
+        SaveError: The rule needs class scores that the members lack, or their classes differ.
+    """
+    spec = outputs[0]
+    has_scores = len(outputs) == 1 and spec.fixed and len(spec.shape) <= 1 and spec.datatype.fractions
+    if not has_scores:
+        return _set_up_values(weighting, outputs)
+
+    others = sorted(member.model.name for member in members if not _has_probabilities(member))
+    if not others or rule_traits(weighting.rule).implies_classes:
+        if others:
+            notes.append(f"{weighting.rule} takes the outputs of {format_names(others)} for logits")
+        return _set_up_classes(weighting, members, spec, frozenset(others))
+    if len(others) < len(members):
+        raise SaveError(
+            f"some members return probabilities, but {format_names(others)} do not; pass rule='SoftVote' if "
+            "these return logits, or `combine` with a function"
+        )
+    may_be_logits = spec.shape not in ((), (1,)) and any(member.model.is_network for member in members)
+    if may_be_logits:
+        notes.append(f"{weighting.rule} combines the outputs as they are; for logits, rule='SoftVote' adds a softmax")
+    return _set_up_values(weighting, outputs)
+
+
+def _set_up_classes(
+    weighting: Weighting, members: Sequence[MemberOutputs], spec: TensorSpec, logits: frozenset[str]
+) -> RuleSetup:
+    kind = OutputKind.BINARY if spec.shape in ((), (1,), (2,)) else OutputKind.MULTI_CLASS
+    classes = _list_classes([member.model for member in members])
+    scores = spec.model_copy(update={"kind": kind, "classes": classes})
+    return RuleSetup(Combination(rule=weighting.rule), [scores], weighting.weights, logits)
+
+
+def _set_up_values(weighting: Weighting, outputs: Sequence[TensorSpec]) -> RuleSetup:
+    traits = rule_traits(weighting.rule)
+    are_labels = not any(spec.datatype.fractions for spec in outputs)
+    if traits.implies_classes and not (traits.votes and are_labels):
+        raise SaveError(f"rule: {weighting.rule} needs one score for each class; pass `combine` with a function")
+    specs = []
+    for spec in outputs:
+        becomes_float = not (traits.votes or spec.text or spec.datatype.fractions)  # such as a mean of integers
+        specs.append(spec.model_copy(update={"datatype": Datatype.FP64}) if becomes_float else spec)
+    combination = Combination(rule=weighting.rule, predictions=Predictions.VALUES)
+    return RuleSetup(combination, specs, weighting.weights, frozenset())
+
+
+def _has_probabilities(member: MemberOutputs) -> bool:
+    rows = np.concatenate(member.list_arrays(0))
+    is_one_column = rows.size == len(rows)
+    if not is_one_column:
+        return are_distributions(rows)
+    return is_classifier(member.model) and bool(((rows >= 0) & (rows <= 1)).all())
+
+
+def _list_classes(models: Sequence[Model]) -> tuple[str, ...]:
+    """Return the names of the classes, if any member has them. XGBoost knows only their indices."""
+    known: dict[tuple[str, ...], Any] = {}
+    for model in models:
+        classes = tuple(map(format_class, getattr(model.model, "classes_", ())))
+        if classes and classes != tuple(map(str, range(len(classes)))):
+            known[classes] = model.name
+    if len(known) > 1:
+        raise SaveError(f"the classes of {format_names(known.values())} differ; pass `combine` with a function")
+    return next(iter(known), ())

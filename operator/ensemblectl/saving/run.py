@@ -1,0 +1,238 @@
+"""The function `ensemblectl.save`; see docs/reference/python-api.md."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from pydantic import ValidationError
+
+from ensemble_runtime.config import Serving
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE
+from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.functions.archive import write_archive
+from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.functions.results import StoredResults, compute_fingerprint, write_results
+from ensemblectl.host.pool import HOSTS
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.messages import format_names
+from ensemblectl.saving.cases import list_cases
+from ensemblectl.saving.check import verify_in_new_process
+from ensemblectl.saving.definition import read_definition, to_object_name
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, RESULTS, draft_folder
+from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
+from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
+from ensemblectl.saving.nulls import choose_nulls
+from ensemblectl.saving.pickling import pickle_objects
+from ensemblectl.saving.plain import PlainEnsemble, Run
+from ensemblectl.saving.probes import run_probes
+from ensemblectl.saving.report import SaveReport
+from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
+from ensemblectl.saving.sample import Sample, read_sample
+from ensemblectl.saving.signature import Signature, derive_signature
+from ensemblectl.saving.stored import StoredMember
+from ensemblectl.saving.storing import store_member
+
+__all__ = ["SaveReport", "save"]
+
+_MAX_CALLS = 256
+_MAX_BATCHED_RECORDS = 1024
+_BATCH_RECORDS = 64
+_MAX_RUN_BYTES = 2**29
+_PROGRESS_SECONDS = 2.0
+_BODY_MARGIN = 4
+"""The limit of a request is at least this multiple of the sample's largest."""
+
+
+def save(
+    folder: str | os.PathLike[str],
+    members: Mapping[str, Any],
+    combine: Callable[[dict[str, Any], Any], Any] | None = None,
+    *,
+    data: Any,
+    rule: str | None = None,
+    weights: Mapping[str, float] | Sequence[float] | None = None,
+    batched: bool = False,
+    verify: bool = True,
+) -> SaveReport:
+    """Write models and the functions around them into a folder, whose ``ensemble.yaml`` can be served without an edit.
+
+    It prints its progress and its report on standard error.
+
+    Args:
+        folder: The destination, whose name is the ensemble's. The files of an earlier `save` in it are replaced.
+        members: By name, a model, or a model with its preprocessing function. That function takes a record, and returns
+            the model's input with any number of rows.
+        combine: Takes each member's output for those rows by name, and the record. It returns an array, or a mapping
+            of named results.
+        data: A DataFrame or a list of records, as clients will send them. A `pathlib.Path` marks a file, and a NumPy
+            array a tensor.
+        rule: Without `combine`, a built-in rule. The default is the mean.
+        weights: The members' weights in that rule, by name or in their order.
+        batched: Whether the functions take a DataFrame, and return one row for each of its rows.
+        verify: Whether to serve the folder from a new process, and compare its results with those of plain Python.
+
+    Raises:
+        EnsembleError: The ensemble cannot be served as it is, or the served results differ. The folder is unchanged.
+    """
+    if combine is not None and (rule is not None or weights is not None):
+        raise SaveError(
+            "`rule` and `weights` replace `combine`; pass only one kind, or weight the outputs in `combine`"
+        )
+    destination = Path(folder).expanduser()
+    progress = _Progress()
+    sample, record = read_sample(data, _MAX_BATCHED_RECORDS)
+    plain = PlainEnsemble(read_definition(members, combine, record, is_batched=batched))
+    weighting = None if combine is not None else read_weighting(rule, weights, list(members))
+
+    with draft_folder(destination) as draft, tempfile.TemporaryDirectory() as scratch, HOSTS.keep_alive():
+        runs = _run_sample(plain, sample, record, progress)
+        warnings: list[str] = []
+        record = choose_nulls(plain, sample, record, warnings)
+        record = _check_contract(plain, runs, record)
+        try:
+            signature = derive_signature(plain, record, runs, run_probes(plain, sample, record, Path(scratch)))
+            setup = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
+            writer = _Writer(plain, signature, setup, draft, to_object_name(destination.resolve().name, "ensemble"))
+            stored = writer.write_members(progress, warnings)
+            records = writer.write_manifest(stored, len(runs), warnings)
+        except (ValidationError, ManifestError) as error:
+            raise SaveError(f"the ensemble exceeds what a manifest can declare: {error}") from error
+        difference = None
+        if verify:
+            progress.show("serving the folder from a new process", is_slow=True)
+            difference = verify_in_new_process(draft / MANIFEST)
+
+    formats = {name: str(member.source["format"]) for name, member in zip(members, stored, strict=True)}
+    warnings += _list_limits(signature)
+    report = SaveReport(destination / MANIFEST, formats, records, len(data), difference, warnings)
+    print(report, file=sys.stderr)
+    return report
+
+
+class _Progress:
+    """Prints a step if the previous line is some seconds old, so that a quick `save` prints only its report."""
+
+    def __init__(self) -> None:
+        self._printed = time.monotonic()
+
+    def show(self, step: str, *, is_slow: bool = False) -> None:
+        if is_slow or time.monotonic() - self._printed > _PROGRESS_SECONDS:
+            print(f"{step} ...", file=sys.stderr, flush=True)
+            self._printed = time.monotonic()
+
+
+def _run_sample(plain: PlainEnsemble, sample: Sample, record: Record, progress: _Progress) -> list[Run]:
+    """Run plain Python on as many records as its limits allow."""
+    shapes = [{np.shape(each[leaf.tensor]) for each in sample.records} for leaf in record.leaves if leaf.dtype]
+    has_files = len(shapes) < len(record.leaves)
+    is_one_request = not has_files and all(len(own) == 1 for own in shapes)
+    size = _BATCH_RECORDS if plain.definition.is_batched and is_one_request else 1
+    count = min(len(sample.records), size * _MAX_CALLS)
+    runs: list[Run] = []
+    held_bytes = 0
+    for first in range(0, count, size):
+        progress.show(f"running plain Python: {first:,} of {count:,} records")
+        runs.append(plain.run(sample.take(range(first, min(first + size, count)))))
+        held_bytes += runs[-1].size
+        if held_bytes > _MAX_RUN_BYTES:
+            break
+    return runs
+
+
+def _check_contract(plain: PlainEnsemble, runs: Sequence[Run], record: Record) -> Record:
+    """Reject code that a server cannot reproduce, and return the record's layout for this code."""
+    check_repeatable(plain, runs)
+    if not plain.definition.is_batched:
+        return record
+    sample = runs[0].sample
+    for run in runs[1:4] if len(sample.records) == 1 else ():
+        sample = sample.append(run.sample)
+    if plain.definition.has_user_code:
+        if len(sample.records) < 2:
+            raise SaveError("data: batched=True needs several records, which show whether rows depend on each other")
+        check_rows_independent(plain, sample, record)
+    return extend_categories(plain, runs[0], record)
+
+
+@dataclass(frozen=True)
+class _Writer:
+    """Writes the files of an ensemble into its draft folder."""
+
+    plain: PlainEnsemble
+    signature: Signature
+    rule: RuleSetup | None
+    folder: Path
+    name: str
+
+    def write_members(self, progress: _Progress, warnings: list[str]) -> list[StoredMember]:
+        outputs = self.signature.outputs if self.rule is None else self.rule.outputs
+        models = self.plain.definition.models
+        stored = []
+        names_by_warning: dict[str, list[str]] = {}
+        for index, model in enumerate(models):
+            progress.show(f"writing member {index + 1} of {len(models)}, '{model.name}'")
+            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS))
+            for warning in stored[-1].warnings:
+                names_by_warning.setdefault(warning, []).append(model.name)
+        warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
+        return stored
+
+    def write_manifest(self, members: Sequence[StoredMember], sample_runs: int, warnings: list[str]) -> int:
+        """Write the functions, the results and the manifest, and return the number of the sample's stored records."""
+        files = {FUNCTIONS_ROLE: self._write_functions(warnings)}
+        spec = build_spec(self.signature, self.rule, members, files, self.folder)
+        cases, records = list_cases(self.signature, self.rule, sample_runs)
+        largest_mib = max(sum(values.nbytes for values in case.inputs.values()) // case.items for case in cases) >> 20
+        if _BODY_MARGIN * largest_mib > Serving().max_body_mib:
+            spec["serving"] = {"maxBodyMib": _BODY_MARGIN * largest_mib}
+
+        # The fingerprint is that of the manifest as every reader sees it, and does not cover the results' own file.
+        manifest = self.folder / MANIFEST
+        manifest.write_text(format_manifest(self.name, spec), "utf-8")
+        fingerprint = compute_fingerprint(read_manifest(manifest).ensemble.spec)
+        write_results(self.folder / RESULTS, StoredResults(fingerprint, cases))
+        spec["transforms"][0]["files"][RESULTS_ROLE] = describe_file(self.folder / RESULTS, self.folder)
+        manifest.write_text(format_manifest(self.name, spec), "utf-8")
+        return records
+
+    def _write_functions(self, warnings: list[str]) -> dict[str, Any]:
+        definition = self.plain.definition
+        layout = self.signature.layout
+        objects = {"preprocess": [each.function for each in definition.functions], "combine": definition.combine}
+        needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)
+        pickled = pickle_objects(
+            "the functions",
+            objects,
+            [function.arguments for function in layout.functions],
+            members=definition.models,
+            needs_pandas=needs_pandas,
+        )
+        for name, size in pickled.large_objects.items():
+            warnings.append(
+                f"the functions capture `{name}` ({size / 2**20:,.0f} MiB), which each transform worker holds"
+            )
+        write_archive(self.folder / FUNCTIONS, pickled.header, layout, pickled.content)
+        return describe_file(self.folder / FUNCTIONS, self.folder, pickled.header.pins)
+
+
+def _list_limits(signature: Signature) -> list[str]:
+    """Describe the limits that a later record may exceed, and the values that it may lose."""
+    warnings = []
+    for limit in sorted({spec.max_length for spec in signature.inputs if not spec.fixed}):
+        names = [spec.name for spec in signature.inputs if not spec.fixed and spec.max_length == limit]
+        if not set(names) <= signature.truncated_inputs:
+            warnings.append(f"{format_names(names)}: a member's input may be up to {limit:,} long; see `maxLength`")
+    columns = signature.layout.record.columns
+    closed = [str(each.name) for each in columns if each.categories is not None and not each.extends_categories]
+    if closed and signature.layout.takes_frames:
+        warnings.append(f"{format_names(closed)}: a value beyond the categories of the dtype in `data` is missing")
+    return warnings

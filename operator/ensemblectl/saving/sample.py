@@ -1,0 +1,219 @@
+"""Reads `data`: the records on which the ensemble is run, and the inputs that clients will send."""
+
+from __future__ import annotations
+
+import mimetypes
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path, PurePath
+from typing import Any
+
+import numpy as np
+import pandas
+
+from ensemble_runtime.config import ColumnType, Datatype
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.functions.columns import encode_frame, group_by_tensor
+from ensemble_runtime.functions.layout import Column, Form, Leaf, Record
+from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.transforms.base import Array
+from ensemblectl.saving.columns import (
+    assign_tensors,
+    declare_columns,
+    describe_column,
+    find_datatype,
+    identify_null,
+    merge_shapes,
+)
+from ensemblectl.saving.errors import SaveError
+
+UNLIMITED = 2**24
+"""The largest length of a text or of an axis that a manifest can declare. `serving.maxBodyMib` is then the limit."""
+TENSOR_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
+
+_ANY_FILE = "application/octet-stream"
+_MAX_UNUSUAL_ROWS = 48
+
+
+@dataclass(frozen=True)
+class Sample:
+    """Some records, and the same as a DataFrame. Both hold the user's own values."""
+
+    frame: Any
+    records: Sequence[dict[Any, Any]]
+
+    def take(self, rows: Sequence[int]) -> Sample:
+        """Return some of the records."""
+        return Sample(self.frame.iloc[list(rows)].reset_index(drop=True), [self.records[row] for row in rows])
+
+    def change_first(self, changes: Mapping[Any, Any]) -> Sample:
+        """Return only the first record, with some other values."""
+        frame = self.take([0]).frame
+        for name, value in changes.items():
+            dtype = frame[name].dtype
+            if identify_null(value) and not can_hold_null(dtype):
+                dtype = object if dtype.kind == "b" else np.float64
+            frame[name] = pandas.Series(np.fromiter([value], object)).astype(dtype)
+        return Sample(frame, [self.records[0] | dict(changes)])
+
+    def append(self, other: Sample) -> Sample:
+        """Return these records followed by others."""
+        return Sample(pandas.concat([self.frame, other.frame], ignore_index=True), [*self.records, *other.records])
+
+
+def can_hold_null(dtype: Any) -> bool:
+    """Return whether a missing value leaves a column's dtype as it is."""
+    return not (isinstance(dtype, np.dtype) and dtype.kind in "biu")
+
+
+def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
+    """Return up to so many records, the unusual ones first, and their layout.
+
+    Raises:
+        SaveError: `data` is no table, or holds values that clients cannot send.
+    """
+    is_frame = isinstance(data, pandas.DataFrame)
+    frame = data if is_frame else _to_frame(data)
+    if frame.empty or not frame.columns.is_unique:
+        raise SaveError("data: expected at least one record, and distinct names of columns")
+    rows = _choose_rows(frame, max_records)
+    frame = frame.iloc[rows].reset_index(drop=True)
+    records = frame.to_dict("records") if is_frame else [dict.fromkeys(frame) | dict(data[row]) for row in rows]
+    return Sample(frame, records), _describe_record(frame, records, is_frame)
+
+
+def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bool) -> Record:
+    columns = []
+    leaves = []
+    for name in frame.columns:
+        values = [record[name] for record in records]
+        if any(_find_leaf_form(value) for value in values):
+            leaves.append(_describe_leaf(name, values))
+            continue
+        has_nan_as_null = is_frame and str(frame[name].dtype).islower()  # nullable dtypes such as Int64 give None
+        columns.append(describe_column("data", name, values, frame[name].dtype, "NaN" if has_nan_as_null else "None"))
+        _reject_paths_as_texts(columns[-1], values)
+    prefix = "record." if {column.tensor for column in columns} & set(frame.columns) else ""
+    return Record(
+        names=tuple(name if isinstance(name, str) else int(name) for name in frame.columns),
+        columns=assign_tensors(columns, lambda column: prefix + column.tensor),
+        leaves=tuple(leaves),
+    )
+
+
+def _to_frame(data: Any) -> Any:
+    if not isinstance(data, list | tuple) or not all(isinstance(record, Mapping) for record in data):
+        example = '[{"photo": Path("a.jpg")}] or [{"x": array}]'
+        raise SaveError(f"data: expected a pandas DataFrame or a list of records, such as {example}")
+    series = {}
+    for name in dict.fromkeys(name for record in data for name in record):
+        values = [record.get(name) for record in data]
+        has_leaves = any(_find_leaf_form(value) for value in values)
+        series[name] = np.fromiter(values, object) if has_leaves else pandas.Series(values)
+    return pandas.DataFrame(series)
+
+
+def _choose_rows(frame: Any, count: int) -> list[int]:
+    """Return a complete record, then those that most often expose a fault, and then evenly spaced ones."""
+    is_null = frame.isna().to_numpy()
+    unusual = [int(is_null.sum(axis=1).argmin()), *is_null.argmax(axis=0)[is_null.any(axis=0)].tolist()]
+    for _, series in frame.select_dtypes("number").items():
+        numbers = series.to_numpy(np.float64, na_value=np.nan)
+        if not np.isnan(numbers).all():
+            unusual += [int(np.nanargmin(numbers)), int(np.nanargmax(numbers))]
+    spread = np.linspace(0, len(frame) - 1, min(count, len(frame))).astype(int).tolist()
+    return list(dict.fromkeys([*unusual[:_MAX_UNUSUAL_ROWS], *spread]))[:count]
+
+
+def _find_leaf_form(value: object) -> Form | None:
+    if isinstance(value, PurePath):
+        return Form.PATH
+    return Form.BYTES if isinstance(value, bytes) else find_form(value) if not _is_image(value) else None
+
+
+def _is_image(value: object) -> bool:
+    return type(value).__module__.startswith("PIL.")
+
+
+def _describe_leaf(name: object, values: Sequence[Any]) -> Leaf:
+    place = f"data: column '{name}'"
+    if not isinstance(name, str) or not TENSOR_NAME.fullmatch(name):
+        raise SaveError(f"{place}: a file or a tensor is an input, whose name may have only letters, digits and _.:/-")
+    form, *others = set(map(_find_leaf_form, values))
+    if others or form in (None, Form.FRAME, Form.SERIES):
+        raise SaveError(f"{place}: expected a pathlib.Path in every record, or a NumPy array in every record")
+    assert form is not None
+    if form is Form.PATH:
+        missing = [path for path in values if not Path(path).is_file()]
+        if missing:
+            raise SaveError(f"{place}: {missing[0]} is not a file")
+        ((suffix, _),) = Counter(map(_get_suffix, values)).most_common(1)
+        return Leaf(form=form, tensor=name, suffix=suffix)
+    if form is Form.BYTES:
+        return Leaf(form=form, tensor=name)
+    _, dtype = find_datatype(place, list(map(to_array, values)))
+    return Leaf(form=form, tensor=name, dtype=dtype)
+
+
+def _get_suffix(path: PurePath) -> str:
+    """Return the suffix by which a library recognizes the format, such as .jpg or .nii.gz."""
+    return "".join(path.suffixes[-2:]) if path.suffix == ".gz" else path.suffix
+
+
+def _reject_paths_as_texts(column: Column, values: Sequence[Any]) -> None:
+    """A function that opened such a text would let a client read the server's files."""
+    texts = [value for value in values if isinstance(value, str)]
+    with suppress(OSError):  # a long text is no name of a file
+        if texts and all(Path(text).is_file() for text in texts):
+            raise SaveError(
+                f"data: column '{column.name}' holds the names of files as strings; make each a pathlib.Path, so that "
+                "clients send the file"
+            )
+
+
+def declare_record(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]:
+    """Return the inputs of a request. An axis of a tensor is variable if it differs between these samples."""
+    specs = []
+    for leaf in layout.leaves:
+        if not leaf.dtype:
+            media_type = mimetypes.guess_type(f"file{leaf.suffix}")[0] or _ANY_FILE
+            media_types = tuple(dict.fromkeys((media_type.lower(), _ANY_FILE)))
+            specs.append(ItemSpec(name=leaf.tensor, datatype=Datatype.BYTES, shape=(), media_types=media_types))
+            continue
+        place = f"data: column '{leaf.tensor}'"
+        arrays = [to_array(record[leaf.tensor]) for sample in samples for record in sample.records]
+        shape = merge_shapes(place, (values.shape for values in arrays))
+        limit: dict[str, Any] = {"max_length": UNLIMITED} if -1 in shape else {}
+        specs.append(ItemSpec(name=leaf.tensor, datatype=find_datatype(place, arrays)[0], shape=shape, **limit))
+    for columns in group_by_tensor(layout.columns).values():
+        specs.append(ItemSpec(**declare_columns(columns, UNLIMITED)))
+    return specs
+
+
+def encode_sample(layout: Record, sample: Sample) -> dict[str, Array]:
+    """Return the inputs of the request for some records, whose files and tensors have one size."""
+    tensors = encode_frame(layout.columns, sample.frame)
+    for leaf in layout.leaves:
+        values = [record[leaf.tensor] for record in sample.records]
+        if leaf.form is Form.PATH:
+            values = [Path(path).read_bytes() for path in values]
+        arrays = [
+            to_array(value).astype(leaf.dtype) if leaf.dtype else np.frombuffer(value, np.uint8) for value in values
+        ]
+        tensors[leaf.tensor] = np.stack(arrays)
+    return {name: encode_texts(values) for name, values in tensors.items()}
+
+
+def encode_texts(values: Array) -> Array:
+    """Return an array of strings as UTF-8 bytes, and any other array unchanged."""
+    if values.dtype.kind != "O":
+        return values
+    return np.array([text.encode() for text in values.flat], np.bytes_).reshape(values.shape)
+
+
+def list_free_texts(layout: Record) -> list[Column]:
+    """Return the columns that may hold any text."""
+    return [column for column in layout.columns if column.type is ColumnType.TEXT and column.dtype != "category"]

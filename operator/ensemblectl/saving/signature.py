@@ -1,0 +1,244 @@
+"""Derives all tensors and layouts of an ensemble from its runs in plain Python."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.functions.columns import has_varying_dtype
+from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
+from ensemble_runtime.functions.values import encode_leaves
+from ensemble_runtime.transforms.base import Array, Tensors, take_row
+from ensemblectl.saving.arguments import (
+    choose_length_limit,
+    declare_arguments,
+    describe_arguments,
+    measure_length,
+    stretch_rows,
+)
+from ensemblectl.saving.definition import Definition
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.members import Batching, find_max_length, predict_tensors, probe_batching
+from ensemblectl.saving.outputs import MemberOutputs, declare_outputs, declare_results
+from ensemblectl.saving.plain import PlainEnsemble, Run
+from ensemblectl.saving.probes import Probes
+from ensemblectl.saving.sample import declare_record
+
+
+@dataclass(frozen=True)
+class Signature:
+    """The tensors of a saved ensemble, and the runs that they are derived from."""
+
+    layout: EnsembleLayout
+    record: Sequence[ItemSpec]
+    inputs: Sequence[TensorSpec]
+    outputs: Sequence[TensorSpec]
+    results: Sequence[ItemSpec] | None
+    """None without a combine function."""
+    runs: Sequence[Run]
+    verified_runs: int
+    """The number of the first `runs` whose results are stored. The others only show which sizes vary."""
+    rows: Sequence[Tensors]
+    """The members' inputs in each run."""
+    members: Sequence[MemberOutputs]
+    truncated_inputs: set[str]
+    """The inputs whose limit is the length at which their function truncates texts."""
+
+    @property
+    def is_batched(self) -> bool:
+        """Whether the server can call the functions with the records of several requests."""
+        if not self.layout.takes_frames or any(spec.is_file for spec in self.record):
+            return False
+        if not all(spec.fixed for spec in self.results or ()):
+            return False
+        # Records that get other dtypes are preprocessed apart, and their rows could then differ in length.
+        has_groups = any(map(has_varying_dtype, self.layout.record.columns))
+        return not has_groups or all(spec.fixed for spec in self.inputs)
+
+
+def derive_signature(plain: PlainEnsemble, record: Record, runs: Sequence[Run], probes: Probes) -> Signature:
+    """Derive the signature from the runs on the sample, and from the probes.
+
+    Raises:
+        SaveError: The ensemble cannot be expressed in tensors.
+    """
+    try:
+        return _derive(plain, record, [*runs, *probes.missing], probes)
+    except SaveError:
+        if not probes.missing:
+            raise
+    # The server rejects a record with such missing values, but the sample has none.
+    return _derive(plain, record, runs, probes)
+
+
+@dataclass(frozen=True)
+class _Inputs:
+    """The tensors that hold the result of one preprocessing function."""
+
+    specs: Sequence[TensorSpec]
+    growth: float | None = None
+    """See `MemberOutputs.growth`."""
+    is_truncated: bool = False
+
+
+def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probes: Probes) -> Signature:
+    definition = plain.definition
+    runs = [*verified, *probes.resized]
+    arguments = _describe_functions(definition, runs)
+    rows = [_encode_arguments(arguments, run) for run in runs]
+    batchings = [probe_batching(plain, model, arguments[model.function], rows) for model in definition.models]
+    packs_rows = _needs_packing(definition, batchings)
+    if packs_rows:
+        rows = list(map(_pack_rows, rows))
+
+    inputs = []
+    specs: list[TensorSpec] = []
+    truncated: set[str] = set()
+    for index, layout in enumerate(arguments):
+        inputs.append(_limit_inputs(plain, index, layout, rows, probes, packs_rows))
+        specs += inputs[-1].specs
+        if inputs[-1].is_truncated:
+            truncated.update(layout.tensors)
+
+    members = []
+    for model, batching in zip(definition.models, batchings, strict=True):
+        own_outputs = [run.outputs[model.name] for run in runs]
+        is_wrapped = packs_rows or not batching.has_batch_axis
+        runs_alone = packs_rows or not batching.is_rowwise
+        members.append(MemberOutputs(model, own_outputs, is_wrapped, runs_alone, inputs[model.function].growth))
+    outputs, output_layouts = declare_outputs(members, is_shared=definition.combine is None)
+
+    ensemble = _build_layout(plain, record, arguments, members, output_layouts, packs_rows)
+    results = declare_results([result for run in runs for result in run.results]) if definition.combine else None
+    items = declare_record(record, [run.sample for run in runs])
+    return Signature(ensemble, items, specs, outputs, results, runs, len(verified), rows, members, truncated)
+
+
+def _describe_functions(definition: Definition, runs: Sequence[Run]) -> list[Value]:
+    layouts = []
+    for index in range(len(definition.functions)):
+        layouts.append(describe_arguments(definition, index, [run.arguments[index] for run in runs]))
+    return layouts
+
+
+def _pack_rows(tensors: Tensors) -> Tensors:
+    return {name: values[np.newaxis] for name, values in tensors.items()}
+
+
+def _limit_inputs(
+    plain: PlainEnsemble, function: int, layout: Value, rows: Sequence[Tensors], probes: Probes, packs_rows: bool
+) -> _Inputs:
+    """Declare a function's tensors, with the limit of their variable axes."""
+    specs = _declare_inputs(plain, function, layout, rows)
+    lengths = [measure_length(specs, tensors) for tensors in rows]
+    longest = max(lengths)
+    if not longest:
+        return _Inputs(specs)
+    is_truncated = probes.longest_text is not None and _is_truncated(specs, rows)
+    limit = longest
+    if not is_truncated:
+        accepts = partial(_accepts_length, plain, function, layout, specs, rows[0], packs_rows)
+        longest_in_sample = max(lengths[: len(rows) - len(probes.resized)])
+        limit = find_max_length(accepts, longest, choose_length_limit(specs, longest_in_sample))
+    limited = [spec if spec.fixed else spec.model_copy(update={"max_length": limit}) for spec in specs]
+    return _Inputs(limited, limit / longest, is_truncated)
+
+
+def _build_layout(
+    plain: PlainEnsemble,
+    record: Record,
+    arguments: Sequence[Value],
+    members: Sequence[MemberOutputs],
+    outputs: Sequence[Value],
+    packs_rows: bool,
+) -> EnsembleLayout:
+    member_layouts = []
+    for member, output in zip(members, outputs, strict=True):
+        model = member.model
+        member_layouts.append(
+            MemberLayout(
+                name=model.name,
+                member=model.member,
+                call=plain.calls[model.name],
+                arguments=arguments[model.function],
+                output=output,
+                runs_alone=member.runs_alone,
+                packs_rows=packs_rows,
+                wraps_output=member.is_wrapped,
+            )
+        )
+    functions = [
+        FunctionLayout(name=function.name, arguments=layout, selection=function.selection)
+        for function, layout in zip(plain.definition.functions, arguments, strict=True)
+    ]
+    return EnsembleLayout(
+        record=record,
+        functions=tuple(functions),
+        members=tuple(member_layouts),
+        takes_frames=plain.definition.is_batched,
+        packs_rows=packs_rows,
+    )
+
+
+def _encode_arguments(layouts: Sequence[Value], run: Run) -> Tensors:
+    tensors: dict[str, Array] = {}
+    for layout, flat in zip(layouts, run.arguments, strict=True):
+        try:
+            tensors |= encode_leaves(layout, flat.leaves)
+        except (DataError, TypeError, ValueError) as error:
+            raise SaveError(f"the result of the preprocessing cannot travel to a member: {error}") from error
+    return tensors
+
+
+def _needs_packing(definition: Definition, batchings: Sequence[Batching]) -> bool:
+    """Return whether some model must see all rows of an item together, and no other rows."""
+    irregular = [model.name for model, own in zip(definition.models, batchings, strict=True) if not own.is_rowwise]
+    if irregular and definition.is_batched and definition.combine is not None:
+        raise SaveError(
+            f"member '{irregular[0]}' does not return one independent row for each row, which batched=True needs; "
+            "write the functions for one record, and omit `batched`"
+        )
+    # Only a combine function allows several rows, and a later item may have them even if the sample's do not.
+    return bool(irregular) and definition.combine is not None
+
+
+def _declare_inputs(plain: PlainEnsemble, function: int, layout: Value, rows: Sequence[Tensors]) -> list[TensorSpec]:
+    models = plain.definition.list_models(function)
+    float_dtypes = {plain.calls[model.name].float_dtype for model in models}
+    float_dtype = float_dtypes.pop() if len(float_dtypes) == 1 else None
+    needs_examples = not all(model.is_network for model in models)
+    return declare_arguments(layout, rows, float_dtype=float_dtype, needs_examples=needs_examples)
+
+
+def _is_truncated(specs: Sequence[TensorSpec], rows: Sequence[Tensors]) -> bool:
+    """Return whether the last run, that of a very long text, has the greatest length of each variable input."""
+    for spec in specs:
+        lengths = [measure_length([spec], tensors) for tensors in rows]
+        # If lengthening the text has changed nothing, the length has another cause.
+        if not spec.fixed and (lengths[-1] < max(lengths) or lengths[-1] == lengths[0]):
+            return False
+    return True
+
+
+def _accepts_length(
+    plain: PlainEnsemble,
+    function: int,
+    layout: Value,
+    specs: Sequence[TensorSpec],
+    example: Tensors,
+    packs_rows: bool,
+    length: int,
+) -> bool:
+    tensors = stretch_rows(specs, example, length)
+    try:
+        for model in plain.definition.list_models(function):
+            predict_tensors(plain, model, layout, take_row(tensors, 0) if packs_rows else tensors)
+    except SaveError:
+        return False
+    return True

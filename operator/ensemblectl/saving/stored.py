@@ -1,0 +1,64 @@
+"""What the writers of members receive and return."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.functions.layout import MemberLayout
+from ensemble_runtime.transforms.base import Array, Tensors
+from ensemblectl.saving.definition import Model
+
+
+class UnsuitableError(Exception):
+    """A format cannot hold a model, or does not reproduce it. The next format is tried."""
+
+
+@dataclass(frozen=True)
+class Example:
+    """Some rows of a member's inputs, and its outputs for them in plain Python."""
+
+    inputs: Tensors
+    outputs: Sequence[Array]
+
+
+@dataclass(frozen=True)
+class Task:
+    """A member to write."""
+
+    model: Model
+    layout: MemberLayout
+    inputs: Sequence[TensorSpec]
+    outputs: Sequence[TensorSpec]
+    examples: Sequence[Example]
+    folder: Path
+
+    def make_path(self, suffix: str) -> Path:
+        """Return the path of the member's file."""
+        return self.folder / f"{self.model.member}{suffix}"
+
+
+@dataclass(frozen=True)
+class StoredMember:
+    """A member's file, and what its entry in the manifest needs."""
+
+    path: Path
+    source: Mapping[str, Any]
+    """The fields of `model`, apart from its location and digest."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """Further fields of the member."""
+    inputs: Sequence[str] | None = None
+    """The inputs that the file takes, if those are not all that its function returns."""
+    warnings: Sequence[str] = ()
+
+
+def check_outputs(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> None:
+    """Raise `UnsuitableError` unless a stored model has returned the outputs of plain Python."""
+    for wanted, found in zip(expected, actual, strict=True):
+        difference = relative_difference([wanted], [found], tolerance)
+        if difference > tolerance:
+            raise UnsuitableError(f"its outputs differ from the model's own by {min(difference, 1):.2%}")

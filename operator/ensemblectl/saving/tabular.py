@@ -1,0 +1,134 @@
+"""Writes tree and scikit-learn models in the formats that have engines, if those predict as the live model does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.backends.trees.backend import TabularBackend
+from ensemble_runtime.backends.trees.model import Estimator, TabularModel
+from ensemble_runtime.backends.trees.sklearn import describe_estimator
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.config import Member, ModelFormat
+from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemblectl.saving.definition import Kind, Model
+from ensemblectl.saving.pickling import pickle_estimator
+from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
+
+_CATEGORY_USES = (FeatureUse.CODE, FeatureUse.ENCODED, FeatureUse.HASHED, FeatureUse.UNUSED)
+
+
+def _describe(model: Any) -> Estimator:
+    """Describe a model as the runtime does. That changes its threads, so it gets a copy."""
+    return describe_estimator(_copy_as_it_predicts(model), threads=1)
+
+
+def _copy_as_it_predicts(model: Any) -> Any:
+    copy = deepcopy(model)
+    if _get_library(model) == "xgboost" and not hasattr(model, "get_booster"):
+        # Unlike the scikit-learn interface, a Booster predicts with all its trees.
+        copy.set_attr(best_iteration=None, best_score=None)
+    return copy
+
+
+def _get_library(model: Any) -> str:
+    """Return the package of the model's own class. A user's subclass may predict differently."""
+    return str(type(model).__module__.partition(".")[0])
+
+
+def list_category_columns(model: Any) -> set[str | int]:
+    """Return the columns whose strings a model looks up or ignores, as opposed to free texts."""
+    with suppress(Exception):  # the model will become a Python member
+        return {
+            feature.name for feature in _describe(model).features if (feature.hint or feature).use in _CATEGORY_USES
+        }
+    return set()
+
+
+def is_classifier(model: Model) -> bool:
+    """Return whether a model is known to return probabilities."""
+    with suppress(Exception):  # the model will become a Python member
+        return model.kind is Kind.TABULAR and _describe(model.model).operator is LastOperator.CLASSIFIER
+    return False
+
+
+def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
+    """Yield the ways to write a model, the best first. Each may raise anything."""
+    layout = task.layout
+    if layout.arguments.structure.kind != "leaf" or layout.runs_alone:
+        raise UnsuitableError("only a model that takes one table, and nothing else, has an engine")
+    model = task.model.model
+    library = _get_library(model)
+    missing = getattr(model, "missing", None)
+    # The libraries' own formats outlive their versions, but XGBoost's lacks the value that stands for a missing one.
+    if library in ("catboost", "lightgbm") or (library == "xgboost" and (missing is None or missing != missing)):
+        yield partial(_write_booster, task, library)
+    yield partial(_write_pickle, task)
+
+
+def _write_booster(task: Task, library: str) -> StoredMember:
+    model = _copy_as_it_predicts(task.model.model)
+    if library == "xgboost":
+        path, name = task.make_path(".ubj"), ModelFormat.XGBOOST
+        booster = model.get_booster() if hasattr(model, "get_booster") else model
+        path.write_bytes(booster.save_raw("ubj"))
+    elif library == "lightgbm":
+        path, name = task.make_path(".txt"), ModelFormat.LIGHTGBM
+        path.write_text(getattr(model, "booster_", model).model_to_string(), "utf-8")
+    else:
+        path, name = task.make_path(".cbm"), ModelFormat.CATBOOST
+        model.save_model(str(path))
+    backend = get_backend(name)
+    assert isinstance(backend, TabularBackend)
+    return StoredMember(path, {"format": name}, _find_settings(task, backend.parse(path, 1)))
+
+
+def _write_pickle(task: Task) -> StoredMember:
+    settings = _find_settings(task, _describe(task.model.model))
+    pickled = pickle_estimator(_copy_as_it_predicts(task.model.model))
+    path = task.make_path(".pkl")
+    path.write_bytes(pickled.content)
+    source = {"format": ModelFormat.SKLEARN, "allow_pickle": True, "trained_with": pickled.header.pins}
+    return StoredMember(path, source, settings)
+
+
+def _find_settings(task: Task, estimator: Estimator) -> dict[str, Any]:
+    """Return the fields of the member with which the runtime reproduces the live model.
+
+    Raises:
+        UnsuitableError: There are none.
+    """
+    base: dict[str, Any] = {}
+    if estimator.alternative is not None:  # the backend serves the scores of an outlier detector by default
+        base["outputs"] = {task.outputs[0].name: estimator.alternative.output}
+    candidates = [base]
+    columns = [column for column in task.layout.arguments.leaves[0].columns if column.categories]
+    if columns:  # not every file records its categories
+        categories = {str(column.name): _spell_categories(column.categories or ()) for column in columns}
+        candidates.append(base | {"categories": categories})
+    causes = []
+    for settings in candidates:
+        try:
+            _check_predictions(task, estimator, settings)
+        except Exception as error:  # the libraries raise arbitrary exceptions
+            causes.append(str(error) if isinstance(error, UnsuitableError) else summarize_error(error))
+        else:
+            return settings
+    raise UnsuitableError(causes[-1])
+
+
+def _spell_categories(categories: Sequence[Any]) -> tuple[str, ...]:
+    return tuple(str(value).lower() if isinstance(value, bool) else str(value) for value in categories)
+
+
+def _check_predictions(task: Task, estimator: Estimator, settings: dict[str, Any]) -> None:
+    member = Member.model_construct(name=task.model.member, **settings)
+    model = TabularModel(estimator, member, task.inputs, task.outputs)
+    for example in task.examples:
+        actual = model.predict([example.inputs[spec.name] for spec in task.inputs])
+        check_outputs(example.outputs, actual, tolerances.TABULAR.relative)

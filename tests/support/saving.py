@@ -1,0 +1,73 @@
+"""Compares an ensemble from `ensemblectl.save` with plain Python, which these helpers run without the product."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import yaml
+from PIL import Image
+
+from ensemblectl import Ensemble
+
+
+def softmax(logits: np.ndarray, axis: int = -1) -> np.ndarray:
+    exponentials = np.exp(logits - logits.max(axis=axis, keepdims=True))
+    return exponentials / exponentials.sum(axis=axis, keepdims=True)
+
+
+def write_photos(folder: Path, sizes: Sequence[tuple[int, int]], seed: int = 0) -> list[Path]:
+    """Write smooth random photos with these widths and heights."""
+    random = np.random.default_rng(seed)
+    folder.mkdir(parents=True, exist_ok=True)
+    paths = []
+    for index, size in enumerate(sizes):
+        paths.append(folder / f"{index}.jpg")
+        coarse = Image.fromarray(random.integers(0, 256, (6, 6, 3), np.uint8))
+        coarse.resize(size, Image.Resampling.BICUBIC).save(paths[-1])
+    return paths
+
+
+def read_spec(manifest: Path) -> dict[str, Any]:
+    return yaml.safe_load(manifest.read_text())["spec"]
+
+
+def assert_same_results(served: Mapping[str, Any], expected: Sequence[Any], tolerance: float = 1e-4) -> None:
+    """Compare the outputs of the server with the result of each record."""
+    for row, result in enumerate(expected):
+        named = result if isinstance(result, Mapping) else {"prediction": result}
+        for name, value in named.items():
+            wanted = np.asarray(value)
+            found = np.asarray(served[name][row])
+            if wanted.dtype.kind == "f" and wanted.size:
+                np.testing.assert_allclose(found, wanted, rtol=tolerance, atol=tolerance / 10, err_msg=f"{name}[{row}]")
+            else:
+                assert found.tolist() == wanted.tolist(), f"{name}[{row}]"
+
+
+def assert_serves(manifest: Path, records: Sequence[Mapping[str, Any]], plain: Callable[[Any], Any]) -> None:
+    """Serve a saved ensemble, and compare its result for each record with that of a function."""
+    with Ensemble.load(manifest) as ensemble:
+        served = ensemble.predict(records)
+    assert_same_results(served, [plain(record) for record in records])
+
+
+def make_customers(count: int, seed: int = 0) -> tuple[pd.DataFrame, np.ndarray]:
+    """Return a table with the usual dtypes and some missing values, and whether each customer has left."""
+    random = np.random.default_rng(seed)
+    customers = pd.DataFrame(
+        {
+            "tenure": random.integers(0, 72, count),
+            "charges": random.gamma(2, 400, count).round(2),
+            "plan": random.choice(np.array(["basic", "plus", "premium", None]), count),
+            "region": random.choice(["north", "south", "110.0"], count),
+            "is_paperless": random.random(count) < 0.5,
+            "joined": pd.Timestamp("2020-01-01") + pd.to_timedelta(random.integers(0, 900, count), "D"),
+        }
+    )
+    risk = customers.charges / 800 - customers.tenure / 30 + (customers.plan == "basic") + random.normal(size=count)
+    customers.loc[random.random(count) < 0.1, "charges"] = np.nan
+    return customers, (risk > 0).to_numpy(int)
