@@ -123,6 +123,19 @@ class BatchedRamp(BatchTransform):
         return {"y": -outputs["y"]}
 
 
+class CountingMerges(BatchTransform):
+    """Returns the number of items that it merges at once, beside the first value of each item."""
+
+    def preprocess(self, inputs):
+        return {"x": np.repeat(inputs["x"][:, :1], 4, axis=1)}
+
+    def merge(self, inputs, outputs):
+        items = inputs["x"]
+        if Action.RAISE_IN_MERGE in items[:, 2]:
+            raise KeyError("merge")
+        return {"y": np.stack([items[:, 0], outputs["y@b"][:, 0], np.full(len(items), len(items))], axis=1)}
+
+
 class Repeat(Transform):
     """Predicts any item six times, and returns the mean. That is one row's output only if all had the same version."""
 

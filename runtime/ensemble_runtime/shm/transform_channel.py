@@ -66,6 +66,8 @@ class Start(NamedTuple):
     """It names the item in warnings."""
     weights: Mapping[str, float] | None = None
     """If the result must have the members' disagreement: their weights in the request's version."""
+    is_merged: bool = False
+    """Whether it holds several requests. If it fails, the gateway starts each again, so the worker logs nothing."""
 
 
 class Offer(NamedTuple):

@@ -165,7 +165,7 @@ class Transform(ABC, Generic[OptionsT]):
 class BatchTransform(Transform[OptionsT]):
     """Turns each item into one part, for many items at once. All its arrays have a batch axis.
 
-    If all transforms of an ensemble are batched, `preprocess` runs once for the items of all waiting requests. If it
+    If all transforms of an ensemble are batched, each method runs once for the items of all waiting requests. If it
     fails, it runs again for each request. A row must not depend on the other rows of its batch.
     """
 

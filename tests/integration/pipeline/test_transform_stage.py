@@ -389,6 +389,45 @@ def test_batched_transforms_run_once_for_all_waiting_requests(run: Any, simulate
     run(simulated(transforms=[declare("BatchedRamp", batched=True, parameters={"log": log})]), "serve_batches", log)
 
 
+async def serve_merged_requests(client: Any) -> None:
+    stage = Stage(client)
+    values = [[0], [1, 2], [3], [4, 5, 6], [7], [8]]
+    responses = await asyncio.gather(*(stage.request(*map(make_item, own)) for own in values))
+    for own, (_, outputs) in zip(values, responses, strict=True):
+        merged_items = 1 if own == [8] else 8  # a member's batch has eight rows
+        assert outputs.tolist() == [[value, value + 1, merged_items] for value in own]
+
+    # A failure is counted once, for its own request.
+    requests = [stage.request(make_item(value, action=Action.RAISE_IN_MERGE * (value == 2))) for value in range(4)]
+    verdicts = [outcome.verdict for outcome, _ in await asyncio.gather(*requests)]
+    assert verdicts == [Verdict.COMPLETE, Verdict.COMPLETE, Verdict.TRANSFORM_FAILED, Verdict.COMPLETE]
+    assert stage.count("errors") == 1
+
+    # One request's cancellation or timeout does not affect the others.
+    with suspended(client.pid("a")):
+        cancelled, _ = stage.submit(make_item(1), timeout=60)
+        late = asyncio.create_task(stage.request(make_item(2), timeout=60, age=59.8))
+        patient = asyncio.create_task(stage.request(make_item(3), timeout=60))
+        await client.until(lambda: stage.count("rows") >= 9 + 4 + 4 + 3)
+        stage.pipeline.cancel(cancelled)
+        assert (await late)[0].verdict is Verdict.TIMED_OUT
+    assert (await patient)[1][0, :2].tolist() == [3, 4]
+
+    for turns in range(40):  # cancel all in every phase
+        leases = [stage.submit(make_item(value))[0] for value in range(3)]
+        for _ in range(turns):
+            time.sleep(5e-5)  # noqa: ASYNC251  # the event loop has no finer timer
+            await asyncio.sleep(0)
+        for lease in leases:
+            stage.pipeline.cancel(lease)
+    await stage.settle()
+
+
+def test_small_requests_pass_a_batched_transform_as_one(run: Any, simulated: Any) -> None:
+    transform = declare("CountingMerges", batched=True, memberOutputs=True)
+    run(simulated(transforms=[transform]), "serve_merged_requests")
+
+
 async def serve_slices(client: Any, log: str) -> None:
     stage = Stage(client)
     items = [make_item(value) for value in range(2049)]

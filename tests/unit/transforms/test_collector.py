@@ -14,7 +14,7 @@ from ensemble_runtime.dispatch.stage.collector import (
     REFILL_SECONDS,
     RequestCollector,
 )
-from ensemble_runtime.dispatch.stage.tasks import Job, Task
+from ensemble_runtime.dispatch.stage.tasks import Job
 
 
 def make_job(arrival: float, rows: int = 1, priority: int = 0) -> Job:
@@ -22,7 +22,7 @@ def make_job(arrival: float, rows: int = 1, priority: int = 0) -> Job:
 
 
 def start(collector: RequestCollector, *jobs: Job) -> None:
-    collector.record_start([Task(0, job, 0, {}) for job in jobs])
+    collector.record_start(jobs)
 
 
 def test_a_single_client_never_waits() -> None:

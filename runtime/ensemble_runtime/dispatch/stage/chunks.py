@@ -57,7 +57,7 @@ def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool) -> Start:
     """Return the command that begins a task. Unless the gateway reads them itself, it names the members' outputs."""
     job = task.job
     options = job.options
-    start = Start(task.number, task.inputs, job.wanted, max_rows, options.request_id)
+    start = Start(task.number, task.inputs, job.wanted, max_rows, options.request_id, is_merged=bool(job.requests))
     if keeps_outputs or not (options.individually or options.disagreement):
         return start
     config = job.pipeline.config

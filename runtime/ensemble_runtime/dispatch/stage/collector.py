@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from ensemble_runtime.dispatch.stage.tasks import Job, Task
+from ensemble_runtime.dispatch.stage.tasks import Job
 
 LARGE_BATCH_ROWS = 64
 """A batch with this many rows has spread its fixed costs. It neither waits nor holds other requests back."""
@@ -34,8 +34,8 @@ class RequestCollector:
         """Return the time at which these requests start, unless another request arrives or ends before."""
         if not queued:
             return -math.inf
-        has_priority = any(job.options.priority for job in queued)
-        if has_priority or sum(job.lease.rows for job in queued) >= LARGE_BATCH_ROWS:
+        is_urgent = any(job.options.priority or job.runs_alone for job in queued)
+        if is_urgent or sum(job.lease.rows for job in queued) >= LARGE_BATCH_ROWS:
             return -math.inf
         latest = min(job.arrival for job in queued) + MAX_WAIT_SECONDS
         if self._batch:
@@ -44,9 +44,9 @@ class RequestCollector:
             return -math.inf
         return min(self._refill_deadline, latest)
 
-    def record_start(self, tasks: Collection[Task]) -> None:
+    def record_start(self, started: Collection[Job]) -> None:
         """Record that these requests have started as one batch."""
-        jobs = [task.job for task in tasks]
+        jobs = [job for job in started if job not in self._batch]
         if sum(job.lease.rows for job in jobs) < LARGE_BATCH_ROWS:
             self._batch.update(jobs)
             self._batch_size += len(jobs)

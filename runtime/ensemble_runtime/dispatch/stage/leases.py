@@ -100,6 +100,10 @@ class ItemLease:
             else:
                 self._inputs.append(np.empty(size, np.uint8))
 
+    def make_merged(self, items: int) -> ItemLease:
+        """Return a lease for the results of several requests like this one. It has no inputs."""
+        return ItemLease(ItemSignature((), self._signature.outputs), items, (), (), is_batched=True, task_items=items)
+
     def input(self, index: int) -> memoryview:
         """Return the writable bytes of an input: packed items, or for each file its uint32 length and its bytes.
 

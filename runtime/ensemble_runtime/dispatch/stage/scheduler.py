@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -28,6 +28,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
 )
 from ensemble_runtime.dispatch.stage.collector import RequestCollector
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
+from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests, merge_inputs
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
 from ensemble_runtime.dispatch.stage.window import RowWindow
 from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
@@ -83,6 +84,7 @@ class StageScheduler:
         self.slice_rows = min(max(LARGE_REQUEST_ROWS, self._window.chunk_rows), max_rows)
         """The rows of a table that are in a batched transform or in the members at a time."""
         self._max_offer_rows = max_rows if self._is_batched else self._window.chunk_rows
+        self._max_merged_rows = count_merged_rows(config, self.slice_rows)
         self._queue = TaskQueue(is_batched=self._is_batched)
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
@@ -132,7 +134,8 @@ class StageScheduler:
             self._remove_job(job)
 
     def _expire(self, job: Job, *, is_final: bool = False) -> None:
-        is_predicting = any(chunk.state is ChunkState.PREDICTING for task in job.tasks for chunk in task.chunks)
+        tasks = (job.merged_job or job).tasks
+        is_predicting = any(chunk.state is ChunkState.PREDICTING for task in tasks for chunk in task.chunks)
         if is_predicting and not is_final:
             job.timer = self._loop.call_later(_MEMBER_TIMEOUT_GRACE, partial(self._expire, job, is_final=True))
             return
@@ -147,7 +150,8 @@ class StageScheduler:
             logger.exception("a response could not be delivered")
 
     def _remove_job(self, job: Job) -> None:
-        del self.jobs[job.lease]
+        self.jobs.pop(job.lease, None)  # a merged job is no request
+        self._leave_merged_job(job)
         self._queue.remove(job)
         if self._collector is not None:
             self._collector.record_end(job, len(self.jobs), self._loop.time())
@@ -161,6 +165,53 @@ class StageScheduler:
         job.tasks = []
         job.unstarted.clear()
         self._request_step()
+
+    # -- merged requests -----------------------------------------------------------------------------------------------
+
+    def _merge_requests(self, jobs: Sequence[Job]) -> None:
+        """Replace some queued requests with one job."""
+        oldest = min(jobs, key=lambda job: job.arrival)
+        requests = {}
+        rows = 0
+        for job in jobs:
+            requests[job] = rows
+            rows += job.lease.rows
+        lease = oldest.lease.make_merged(rows)
+        done = partial(self._end_merged_requests, requests, lease)
+        merged = Job(lease, oldest.pipeline, oldest.options, done, oldest.arrival, oldest.wanted, oldest.before_submit)
+        merged.requests = requests
+        merged.tasks.append(Task(next(self._numbers), merged, 0, merge_inputs(jobs)))
+        merged.unstarted.extend(merged.tasks)
+        for job in jobs:
+            job.merged_job = merged
+            self._queue.remove(job)
+        self._queue.add(merged)
+
+    def _end_merged_requests(self, requests: dict[Job, int], merged: ItemLease, outcome: Outcome) -> None:
+        for job in requests:
+            job.merged_job = None
+        now = self._loop.time()
+        for job, first in requests.items():
+            if job.lease not in self.jobs:  # the response to an earlier one has cancelled it
+                continue
+            timeout = job.options.timeout or job.pipeline.config.serving.timeout_ms / 1000
+            is_late = now + _TIMER_RESOLUTION_SECONDS >= job.arrival + timeout
+            if outcome.answered:
+                copy_share(merged, first, job.lease)
+                self._end_job(job, outcome)
+            elif outcome.verdict is Verdict.TIMED_OUT and is_late:
+                self._end_job(job, outcome)
+            else:
+                job.runs_alone = True
+                self._queue.add(job)
+
+    def _leave_merged_job(self, job: Job) -> None:
+        merged, job.merged_job = job.merged_job, None
+        if merged is None:
+            return
+        del merged.requests[job]
+        if not merged.requests:
+            self._remove_job(merged)
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 
@@ -264,10 +315,13 @@ class StageScheduler:
     def _start_queued_tasks(self) -> None:
         if self._wait_for_larger_batch():
             return
-        started = []
+        if self._max_merged_rows:
+            for jobs in list(group_requests(self._queue.list_jobs(), self._max_merged_rows)):
+                self._merge_requests(jobs)
+        started: list[Job] = []
         for task, worker in self._queue.assign(self._workers):
             self._start_task(task, worker)
-            started.append(task)
+            started += task.job.requests or [task.job]
         if self._collector is not None:
             self._collector.record_start(started)
 
@@ -413,7 +467,7 @@ class StageScheduler:
         for task in tasks:
             if task.state is TaskState.ENDED:
                 continue
-            if task.has_crashed:
+            if task.has_crashed or task.job.requests:  # the requests of a merged job then run alone
                 message = "the item crashed a transform worker twice; it may be corrupt, or need too much memory"
                 self._fail_task(task, Verdict.BAD_ITEM, message)
                 continue

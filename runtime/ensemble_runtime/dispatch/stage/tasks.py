@@ -21,7 +21,7 @@ _LARGE_INPUT_BYTES = 2**21
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """One submitted request."""
+    """One submitted request, or several that have been merged; see `merging`."""
 
     lease: ItemLease
     pipeline: Pipeline[Any]
@@ -39,6 +39,12 @@ class Job:
     result_bytes: int = 0
     has_sent_rows: bool = False
     timer: asyncio.TimerHandle | None = None
+    requests: dict[Job, int] = field(default_factory=dict)
+    """For a merged job: its requests that have no outcome yet, each with its first row."""
+    merged_job: Job | None = None
+    """For a request: the merged job that holds its rows now."""
+    runs_alone: bool = False
+    """Whether its merged job has failed."""
 
     def record_outcome(self, outcome: Outcome) -> None:
         """Merge the outcome of some rows. A member that is missing from any row is missing from the response."""

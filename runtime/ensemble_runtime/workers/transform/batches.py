@@ -22,9 +22,11 @@ from ensemble_runtime.shm.transform_channel import (
     Shapes,
     Start,
 )
-from ensemble_runtime.transforms.base import InvalidItemError, Tensors, slice_rows
+from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.workers.transform.session import WorkerSession
+
+_MERGED_FAILURE = TransformError("one of several merged requests has failed")
 
 
 class BatchRunner:
@@ -37,6 +39,8 @@ class BatchRunner:
         self._waiting: queue.SimpleQueue[list[Start | Drop]] = queue.SimpleQueue()
         self._steps: dict[int, list[Tensors]] = {}
         """The result of `Chain.list_step_inputs` for each task that has been preprocessed and has not ended."""
+        self._merged_tasks: set[int] = set()
+        """Those of them that hold several requests."""
 
     def handle(self, commands: Sequence[Command]) -> None:
         """Execute commands. Their replies share a frame, so that the members get the rows as one batch."""
@@ -68,6 +72,7 @@ class BatchRunner:
             if task in starts or task in self._steps:
                 starts.pop(task, None)
                 self._steps.pop(task, None)
+                self._merged_tasks.discard(task)
                 self._session.send(Dropped(task))
         return list(starts.values())
 
@@ -86,12 +91,16 @@ class BatchRunner:
         for start in batch:
             count = count_rows(start.inputs)
             self._steps[start.task] = [slice_rows(step, first, count) for step in steps]
+            if start.is_merged:
+                self._merged_tasks.add(start.task)
             offers.append(Offer(start.task, count, _list_shapes(steps[-1]), needs_members=self._chain.reads_members))
             first += count
         return offers
 
     def _report_bad_request(self, start: Start, error: Exception) -> Failed:
         """Return the reply for a request that failed. If one of its items is invalid by itself, the reply names it."""
+        if start.is_merged:
+            return Failed(start.task, _MERGED_FAILURE)
         first = 0
         end = count_rows(start.inputs)
         if end == 1 or not isinstance(error, InvalidItemError):
@@ -119,17 +128,20 @@ class BatchRunner:
         task = command.task
         if isinstance(command, Merge):
             steps = self._steps.pop(task)
+            is_merged = task in self._merged_tasks
+            self._merged_tasks.discard(task)
             try:
                 results = self._chain.postprocess(self._session.copy_outputs(command), steps)
                 return [Merged(task, 1.0), Finished(task, results)]
             except Exception as error:
-                return [self._session.report_failure(task, error)]
+                return [Failed(task, _MERGED_FAILURE) if is_merged else self._session.report_failure(task, error)]
         rows = self._steps[task][-1]
         for view, values in zip(self._session.view_inputs(command, _list_shapes(rows)), rows.values(), strict=True):
             view[...] = values
         if not self._keeps_outputs:
             return [Filled(task)]
         del self._steps[task]
+        self._merged_tasks.discard(task)
         return [Filled(task), Finished(task, None)]
 
 
