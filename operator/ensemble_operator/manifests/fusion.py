@@ -189,6 +189,8 @@ def split_groups_by_stage(folds: Sequence[Sequence[str]], combination: Combinati
 def _allows_fusion(member: MemberSpec, kind: DeviceKind) -> bool:
     if kind is DeviceKind.GPU and member.prepare is not None:
         return False  # on a GPU, preprocessing is already shared between members
+    if kind is DeviceKind.GPU and member.returns is not None:
+        return False  # the fused model of a GPU has all inputs and outputs
     is_eligible = member.fuse and member.can_fuse and not member.shadow
     return is_eligible and kind in _FUSION_DEVICE_KINDS and kind in member.device_kinds
 

@@ -87,7 +87,8 @@ def _describe_member(
     taken = tuple(stored.inputs or layout.arguments.tensors)
     if len(taken) < len(signature.inputs):
         fields["columns"] = taken
-    if len(layout.output.tensors) < len(signature.outputs):
+    allows_fusion = rule is None and "columns" in fields  # see `Member.can_fuse`
+    if len(layout.output.tensors) < len(signature.outputs) or allows_fusion:
         fields["returns"] = layout.output.tensors
     if rule is not None:
         fields["weight"] = rule.weights[index]

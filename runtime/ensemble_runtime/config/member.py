@@ -555,12 +555,15 @@ class Member(Schema):
     @property
     def can_fuse(self) -> bool:
         """Whether the member's settings allow it to run in a fused group."""
-        return self.columns is None and self.returns is None and not self.dropout and self.calibration is None
+        # Earlier runtimes reject a group with `columns`, and none of them serves a member with `returns`.
+        has_fusable_inputs = self.columns is None or self.returns is not None
+        return has_fusable_inputs and not self.dropout and self.calibration is None
 
     @property
     def fusion_key(self) -> tuple[object, ...]:
         """The settings that all members of a fused group must share."""
-        return self.model.format, self.precision, self.engines, self.prepare and self.prepare.identity, self.level or 1
+        tensors = (self.prepare and self.prepare.identity, self.level or 1, self.columns, self.returns)
+        return self.model.format, self.precision, self.engines, *tensors
 
     @property
     def can_quantize(self) -> bool:

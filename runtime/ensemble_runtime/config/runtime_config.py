@@ -282,7 +282,7 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
         if any(own != cells[0] for own in cells) or any(second for _, _, second in cells[0]):
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
         if len({members[name].fusion_key for name in group}) > 1:
-            yield f"folds[{i}]: expected members of one format, precision, `engines` and `prepare`"
+            yield f"folds[{i}]: expected members of one format, precision, `engines`, `prepare` and `returns`"
         if any(not members[name].can_fuse for name in group):
             yield f"folds[{i}]: members with `columns` or `dropout` cannot be fused"
         if any(set(stage) & set(group) and not set(group) <= set(stage) for stage in stages):

@@ -60,11 +60,11 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
     """Return the fastest model that computes all members of a group, for batches of up to `batch_size` rows."""
     stripped = list(map(strip_postprocessing, group.models))
     if any(inner is not outer for inner, outer in zip(stripped, group.models, strict=True)):
-        read = read_outputs(group.outputs)
+        read = read_outputs(group.members[0].select_outputs(group.outputs))
         fused = fuse_members(replace(group, models=stripped, outputs=read), batch_size, cache)
         return PostprocessedFusedModel(fused, group.models, len(read))
     selecting = [model for model in group.models if isinstance(model, ColumnsModel)]
-    if len(selecting) == len(group.models):  # they have one level, and no `columns` of their own
+    if len(selecting) == len(group.models):  # they have one level, and the same `columns`
         level = replace(group, models=[model.model for model in selecting], inputs=selecting[0].given)
         return replace(selecting[0], model=fuse_members(level, batch_size, cache))
     preprocessed = [model for model in group.models if isinstance(model, PreprocessedModel)]
