@@ -194,6 +194,10 @@ bench-photos: $(DEV_READY) ## Throughput for 1080p JPEGs, and latency of small p
 bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and ensemble-boxes (needs wrk; installs Ultralytics)
 	$(BIN)/python -m benchmarks.workloads.yolo $(ARGS)
 
+.PHONY: bench-saved
+bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same functions and models behind mosec (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.saved $(ARGS)
+
 .PHONY: bench-records
 bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
