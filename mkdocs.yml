@@ -28,6 +28,7 @@ nav:
   - Home: index.md
   - Tutorials:
       - tutorials/first-ensemble.md
+      - tutorials/save.md
       - tutorials/kubernetes.md
       - tutorials/hugging-face.md
       - tutorials/tabular-blend.md

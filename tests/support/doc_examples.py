@@ -31,7 +31,16 @@ HUB_TUTORIAL = "docs/tutorials/hugging-face.md"
 BLEND_TUTORIAL = "docs/tutorials/tabular-blend.md"
 NNUNET_TUTORIAL = "docs/tutorials/nnunet.md"
 AUTOGLUON_TUTORIAL = "docs/tutorials/autogluon.md"
-TUTORIALS = (FIRST_TUTORIAL, KIND_TUTORIAL, HUB_TUTORIAL, BLEND_TUTORIAL, NNUNET_TUTORIAL, AUTOGLUON_TUTORIAL)
+SAVE_TUTORIAL = "docs/tutorials/save.md"
+TUTORIALS = (
+    FIRST_TUTORIAL,
+    SAVE_TUTORIAL,
+    KIND_TUTORIAL,
+    HUB_TUTORIAL,
+    BLEND_TUTORIAL,
+    NNUNET_TUTORIAL,
+    AUTOGLUON_TUTORIAL,
+)
 INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 

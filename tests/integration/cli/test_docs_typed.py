@@ -31,8 +31,10 @@ from support.doc_examples import (
     HUB_TUTORIAL,
     NNUNET_TUTORIAL,
     ROOT,
+    SAVE_TUTORIAL,
     TUTORIALS,
     Command,
+    blocks,
     tutorial_commands,
     typed,
 )
@@ -247,6 +249,20 @@ def test_first_tutorial(empty_terminal: Terminal) -> None:
     assert (predicted == np.load(empty_terminal.folder / "held-out.npz")["digit"]).mean() > 0.95
     assert "bottleneck" in find_output(printed, "ensemblectl plan")
     assert "<svg" in (empty_terminal.folder / "evaluation.html").read_text()
+
+
+@pytest.mark.slow
+def test_save_tutorial(empty_terminal: Terminal) -> None:
+    cells = [block.text for block in blocks("python") if block.page == SAVE_TUTORIAL]
+    (request,) = (command for command in tutorial_commands(SAVE_TUTORIAL) if command.program == "curl")
+    records = json.loads(request.words[-1])["instances"]
+    cells.append(f"frame = type(patients)({records!r}, dtype=float)")
+    cells.append("print(*blend({name: m.predict(f(frame)) for name, (m, f) in members.items()}, frame)['estimate'])")
+    (empty_terminal.folder / "notebook.py").write_text("\n".join(cells))
+    expected = float(empty_terminal.run("python notebook.py"))
+
+    (served,) = json.loads(find_output(empty_terminal.follow(SAVE_TUTORIAL), "curl"))["predictions"]
+    assert served == {"estimate": pytest.approx(expected), "risk": "high" if expected > 200 else "low"}
 
 
 @pytest.mark.slow
