@@ -71,3 +71,14 @@ def make_customers(count: int, seed: int = 0) -> tuple[pd.DataFrame, np.ndarray]
     risk = customers.charges / 800 - customers.tenure / 30 + (customers.plan == "basic") + random.normal(size=count)
     customers.loc[random.random(count) < 0.1, "charges"] = np.nan
     return customers, (risk > 0).to_numpy(int)
+
+
+def make_tokenizer():
+    import tokenizers
+    import transformers
+
+    words = ["[PAD]", "[UNK]", "[CLS]", "the", "essay", "is", "long", "short", "café"]
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(dict(zip(words, range(9), strict=True)), "[UNK]"))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", special_tokens=[("[CLS]", 2)])
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="[PAD]", unk_token="[UNK]")

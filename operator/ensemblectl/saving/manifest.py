@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,11 +30,17 @@ class _Dumper(yaml.SafeDumper):
         is_plain = format_string(data) == data or data.startswith("file://")
         return self.represent_scalar("tag:yaml.org,2002:str", data, None if is_plain else '"')
 
+    def represent_list(self, data: Iterable[Any]) -> yaml.SequenceNode:
+        node = super().represent_list(data)
+        node.flow_style = all(isinstance(child, yaml.ScalarNode) for child in node.value)  # also if they are quoted
+        return node
+
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
 
 _Dumper.add_representer(str, _Dumper.represent_str)
+_Dumper.add_representer(list, _Dumper.represent_list)
 
 
 def _dump(model: BaseModel) -> dict[str, Any]:

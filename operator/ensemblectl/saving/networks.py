@@ -57,8 +57,14 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
     if not task.layout.runs_alone:  # an exporter takes an axis of length 1 for a fixed one
         example = {name: values[:2] for name, values in concatenate([example, example]).items()}
     arguments = tuple(torch.from_numpy(example[spec.name].copy()) for spec in task.inputs)
-    for write in (_trace_to_onnx, _export_to_onnx, _export_program):
+    others = (_write_torchscript,) if _has_torchscript(module) else (_export_to_onnx, _export_program)
+    for write in (_trace_to_onnx, *others):
         yield partial(_write_quietly, write, task, module, arguments)
+
+
+def _has_torchscript(module: Any) -> bool:
+    """Return whether a module has scripted parts, which neither torch.export nor pickle accepts."""
+    return any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
 
 
 def _write_quietly(
@@ -99,6 +105,8 @@ def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredM
         own = _list_dynamic_axes(spec, task)
         axes[spec.name] = {axis: f"{spec.name}_{name}" if axis else name for axis, name in own.items()}
     with warnings.catch_warnings(record=True, action="always", category=torch.jit.TracerWarning) as caught:
+        if _has_torchscript(module):  # the exporter's own tracer cannot call it
+            module = torch.jit.trace(module, arguments, check_trace=False)
         torch.onnx.export(module, arguments, path, dynamo=False, dynamic_axes=axes, **_name_tensors(task))
     torch_folder = Path(torch.__file__).parent
     for warning in caught or ():
@@ -131,15 +139,29 @@ def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
 def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
     axes = tuple(dict.fromkeys(_list_dynamic_axes(spec, task), torch.export.Dim.DYNAMIC) for spec in task.inputs)
     program = torch.export.export(module, tuple(arguments), dynamic_shapes=(axes,), strict=False)
-    exported = program.module()
-    for example in task.examples:
-        outputs = exported(*(torch.from_numpy(example.inputs[spec.name].copy()) for spec in task.inputs))
-        check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
+    _check_module(task, program.module())
     path = task.make_path(".pt2")
     program.example_inputs = (tuple(map(torch.zeros_like, arguments)), {})  # the real ones are the user's data
     torch.export.save(program, path)
-    positions = {
+    return StoredMember(path, {"format": ModelFormat.TORCH_EXPORT}, _map_positions(task))
+
+
+def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    traced = torch.jit.trace(module, arguments, check_trace=False)
+    _check_module(task, traced)
+    path = task.make_path(".pt")
+    traced.save(str(path))
+    return StoredMember(path, {"format": ModelFormat.TORCH_SCRIPT}, _map_positions(task))
+
+
+def _check_module(task: Task, exported: Any) -> None:
+    for example in task.examples:
+        outputs = exported(*(torch.from_numpy(example.inputs[spec.name].copy()) for spec in task.inputs))
+        check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
+
+
+def _map_positions(task: Task) -> dict[str, dict[str, str]]:
+    return {
         "inputs": {spec.name: str(index) for index, spec in enumerate(task.inputs)},
         "outputs": {spec.name: str(index) for index, spec in enumerate(task.outputs)},
     }
-    return StoredMember(path, {"format": ModelFormat.TORCH_EXPORT}, positions)

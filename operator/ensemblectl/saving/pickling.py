@@ -13,14 +13,14 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.functions.archive import MODULES_KEY, Header, MemberStandIn
+from ensemble_runtime.functions.archive import MODULES_KEY, Header, MemberStandIn, add_cache
 from ensemble_runtime.functions.layout import Form, Value
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.errors import SaveError
@@ -34,6 +34,7 @@ from ensemblectl.saving.user_code import (
 )
 
 LARGE_BYTES = 5 * 2**20
+_CACHED_FUNCTION: Any = type(cache(print))
 _MODULE_ATTRIBUTES = {"__file__", "__package__"}
 
 
@@ -75,6 +76,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             attributes = {name: value for name, value in vars(obj).items() if name in kept}
             # An empty path makes a package importable without its folder.
             return ModuleType, (obj.__name__,), attributes | ({"__path__": []} if "__path__" in vars(obj) else {})
+        if isinstance(obj, _CACHED_FUNCTION) and is_user_module(sys.modules.get(obj.__module__)):
+            return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
         findings.packages.add(module)
         reduced = super().reducer_override(obj)
@@ -211,6 +214,8 @@ def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:
             yield "pandas"
         elif leaf.form is Form.TORCH:
             yield "torch"
+        elif leaf.form is Form.SPARSE:
+            yield "scipy"
 
 
 def _measure_captured(

@@ -54,11 +54,22 @@ class Run:
     """For each record. It is empty without a combine function."""
 
     @property
+    def rows(self) -> int:
+        """The number of rows that each member has received."""
+        return int(np.shape(self.arguments[0].leaves[0])[0])
+
+    @property
     def size(self) -> int:
         """About the bytes of its arrays."""
         leaves = [leaf for flat in (*self.arguments, *self.outputs.values()) for leaf in flat.leaves]
         arrays = [*leaves, *(values for result in self.results for values in result.values())]
-        return sum(getattr(values, "nbytes", 0) for values in arrays)
+        return sum(map(_measure_bytes, arrays))
+
+
+def _measure_bytes(leaf: Any) -> int:
+    if find_form(leaf) is Form.SPARSE:  # it travels as a dense array
+        return int(np.prod(leaf.shape) * leaf.dtype.itemsize)
+    return getattr(leaf, "nbytes", 0)
 
 
 def is_table(leaf: Any) -> bool:
@@ -70,6 +81,8 @@ def copy_leaf(value: Any) -> Any:
     """Return a copy of an array, a tensor, a list or a table, and any other value itself."""
     if find_form(value) is Form.TORCH:
         return value.detach().clone()
+    if find_form(value) is Form.SPARSE:
+        return value.tocsr(copy=True)  # not every format can be sliced
     return value.copy() if find_form(value) is not None and hasattr(value, "copy") else value
 
 
@@ -174,7 +187,7 @@ def _flatten(subject: str, value: Any) -> Flat:
 
 
 def _count_rows(subject: str, flat: Flat) -> int:
-    counts = {len(leaf) if np.ndim(leaf) else 0 for leaf in flat.leaves}
+    counts = {np.shape(leaf)[0] if np.ndim(leaf) else 0 for leaf in flat.leaves}
     if len(counts) != 1 or 0 in counts:
         raise SaveError(
             f"{subject}: got arrays with {sorted(counts)} rows, expected the same number in all, and at least one; "

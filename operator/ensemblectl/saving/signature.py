@@ -93,7 +93,7 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
     arguments = _describe_functions(definition, runs)
     rows = [_encode_arguments(arguments, run) for run in runs]
     batchings = [probe_batching(plain, model, arguments[model.function], rows) for model in definition.models]
-    packs_rows = _needs_packing(definition, batchings)
+    packs_rows = _needs_packing(definition, batchings, runs)
     if packs_rows:
         rows = list(map(_pack_rows, rows))
 
@@ -196,7 +196,7 @@ def _encode_arguments(layouts: Sequence[Value], run: Run) -> Tensors:
     return tensors
 
 
-def _needs_packing(definition: Definition, batchings: Sequence[Batching]) -> bool:
+def _needs_packing(definition: Definition, batchings: Sequence[Batching], runs: Sequence[Run]) -> bool:
     """Return whether some model must see all rows of an item together, and no other rows."""
     irregular = [model.name for model, own in zip(definition.models, batchings, strict=True) if not own.is_rowwise]
     if irregular and definition.is_batched and definition.combine is not None:
@@ -204,8 +204,7 @@ def _needs_packing(definition: Definition, batchings: Sequence[Batching]) -> boo
             f"member '{irregular[0]}' does not return one independent row for each row, which batched=True needs; "
             "write the functions for one record, and omit `batched`"
         )
-    # Only a combine function allows several rows, and a later item may have them even if the sample's do not.
-    return bool(irregular) and definition.combine is not None
+    return bool(irregular) and any(run.rows > len(run.sample.records) for run in runs)
 
 
 def _declare_inputs(plain: PlainEnsemble, function: int, layout: Value, rows: Sequence[Tensors]) -> list[TensorSpec]:

@@ -16,6 +16,7 @@ from ensemble_runtime.backends.trees.sklearn import describe_estimator
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Member, ModelFormat
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemble_runtime.functions.layout import Form
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.pickling import pickle_estimator
 from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
@@ -64,6 +65,9 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
         raise UnsuitableError("only a model that takes one table, and nothing else, has an engine")
     model = task.model.model
     library = _get_library(model)
+    # XGBoost takes the zeros of a sparse matrix for missing values, also within another library's estimator.
+    if layout.arguments.leaves[0].form is Form.SPARSE and b"xgboost" in pickle_estimator(model).content:
+        raise UnsuitableError("XGBoost reads a sparse matrix differently from a dense one")
     missing = getattr(model, "missing", None)
     # The libraries' own formats outlive their versions, but XGBoost's lacks the value that stands for a missing one.
     if library in ("catboost", "lightgbm") or (library == "xgboost" and (missing is None or missing != missing)):

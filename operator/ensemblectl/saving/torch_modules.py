@@ -21,7 +21,8 @@ def unwrap_module(module: Any) -> Any:
 def copy_for_inference(module: Any) -> Any:
     """Return a copy on the CPU, in eval mode, in at least FP32, and without compilation or DataParallel."""
     module = unwrap_module(module)
-    copy = deepcopy(module, _copy_tensors(module))
+    with torch.no_grad():  # TorchScript clones its own parameters
+        copy = deepcopy(module, _copy_tensors(module))
     for parent in list(copy.modules()):
         for name, child in parent.named_children():
             if hasattr(child, "_orig_mod"):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import linecache
 import logging
 import pickle
 import sys
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -57,6 +58,11 @@ class MemberStandIn:
             f"the functions run without the weights of member '{self._member_name}', which {use} needs; read its "
             "output in `combine`, or let the function use a copy from `copy.deepcopy`"
         )
+
+
+def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> Callable[..., Any]:
+    """Restore a pickled function that `functools.lru_cache` had wrapped."""
+    return functools.lru_cache(**parameters)(function)
 
 
 def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes, **further: str) -> None:

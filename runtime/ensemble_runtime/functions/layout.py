@@ -30,6 +30,7 @@ class Form(StrEnum):
 
     ARRAY = "array"
     TORCH = "torch"
+    SPARSE = "sparse"
     LIST = "list"
     SERIES = "series"
     FRAME = "frame"

@@ -36,6 +36,8 @@ def find_form(value: object) -> Form | None:
     library = type(value).__module__.partition(".")[0]
     if library == "pandas" and hasattr(value, "iloc"):
         return Form.FRAME if hasattr(value, "columns") else Form.SERIES
+    if library == "scipy" and hasattr(value, "toarray"):
+        return Form.SPARSE
     if hasattr(value, "detach") and hasattr(value, "numpy"):
         return Form.TORCH
     if hasattr(value, "__array__") and not isinstance(value, np.generic):
@@ -49,7 +51,7 @@ def to_array(value: Any) -> Array:
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) == "torch.bfloat16" else value
         value = value.numpy()
-    values = np.asarray(value)
+    values = np.asarray(value.toarray() if find_form(value) is Form.SPARSE else value)
     if values.dtype.kind == "S":
         values = np.asarray(np.char.decode(values, "utf-8"))
     if values.dtype.kind == "U":

@@ -60,6 +60,8 @@ class _Functions(Transform[FunctionsOptions]):
         self._preprocess = objects["preprocess"]
         self._combine = objects["combine"]
         self._row_specs = {spec.name: spec for spec in context.parts.inputs}
+        self._needs_single_rows = any(member.runs_alone for member in self.layout.members)
+        """Without `packs_rows`, such a member could not see the rows of an item together, as it does in Python."""
         self._lock = threading.Lock()
         """Code from a notebook has never run in several threads, and a fast tokenizer cannot."""
         missing = [member.member for member in self.layout.members if member.member not in context.members]
@@ -92,6 +94,8 @@ class _Functions(Transform[FunctionsOptions]):
             raise InvalidItemError("the preprocessing returned no rows for this item")
         if self.layout.packs_rows:
             rows = {name: values[np.newaxis] for name, values in rows.items()}
+        elif self._needs_single_rows and count_rows(rows) > items.count:
+            raise TransformError(f"the preprocessing returned several rows, unlike for the sample; {_SAVE_AGAIN}")
         for name, values in rows.items():
             _check_shape("the preprocessing", values.shape[1:], self._row_specs[name])
         return rows

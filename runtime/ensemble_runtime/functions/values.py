@@ -53,6 +53,10 @@ def decode_leaf(leaf: Leaf, tensors: Tensors) -> Any:
         import torch
 
         return torch.from_numpy(values)
+    if leaf.form is Form.SPARSE:
+        from scipy.sparse import csr_matrix
+
+        return csr_matrix(values)
     return values.tolist() if leaf.form is Form.LIST else values
 
 

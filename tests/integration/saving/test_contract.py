@@ -22,6 +22,19 @@ from support.saving import read_spec
 
 TABLE = pd.DataFrame({"x": [1.0, 2.0, 4.0, 8.0], "color": ["red", "blue", "red", "green"]})
 MODEL = LinearRegression().fit([[0.0], [1.0]], [0.0, 2.0])
+SCALING_MODULE = """
+import functools
+
+UNUSED = bytes(10**7)
+
+@functools.lru_cache(maxsize=1)
+def get_scale():
+    return 10
+
+def scale(x):
+    from .lazy import OFFSET
+    return x * get_scale() + OFFSET
+"""
 LOAD_FUNCTIONS = """
 import json, sys, zipfile
 from ensemble_runtime.functions.archive import read_archive
@@ -151,8 +164,7 @@ def test_functions_include_the_users_modules_but_not_the_members(tmp_path, monke
     package.mkdir(parents=True)
     (package / "__init__.py").write_text("")
     (package / "lazy.py").write_text("OFFSET = 1\n")
-    source = "SCALE = 10\nUNUSED = bytes(10**7)\ndef scale(x):\n    from .lazy import OFFSET\n    return x * SCALE + OFFSET\n"
-    (package / "scaling.py").write_text(source)
+    (package / "scaling.py").write_text(SCALING_MODULE)
     monkeypatch.syspath_prepend(package.parent)
     scaling = importlib.import_module("my_features.scaling")
     model = LinearRegression().fit([[0.0], [1.0]], [0.0, 2.0])

@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn import functional
 
 import ensemblectl
-from support.saving import assert_serves, read_spec, softmax, write_photos
+from support.saving import assert_serves, make_tokenizer, read_spec, softmax, write_photos
 
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)
 STD = np.array([0.229, 0.224, 0.225], np.float32)
@@ -174,17 +174,6 @@ class Essays(nn.Module):
         states = self.encoder(**inputs).last_hidden_state
         mask = inputs["attention_mask"].unsqueeze(-1).float()
         return self.head((states * mask).sum(1) / mask.sum(1).clamp(min=1e-9))
-
-
-def make_tokenizer():
-    import tokenizers
-    import transformers
-
-    words = ["[PAD]", "[UNK]", "[CLS]", "the", "essay", "is", "long", "short", "café"]
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(dict(zip(words, range(9), strict=True)), "[UNK]"))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", special_tokens=[("[CLS]", 2)])
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="[PAD]", unk_token="[UNK]")
 
 
 def test_transformers_with_their_own_pooling_and_a_mapping_as_output(tmp_path):
