@@ -135,12 +135,18 @@ def find_datatype(place: str, arrays: Sequence[np.ndarray[Any, Any]]) -> tuple[D
     """
     filled = [values for values in arrays if values.size] or arrays
     dtype = np.result_type(*{values.dtype for values in filled})
+    if dtype.kind == "f" and any(map(_has_large_integers, filled)):
+        raise SaveError(f"{place}: got floats, and also integers that a float would round; return only one kind")
     if dtype in _DATATYPES:
         return _DATATYPES[dtype], dtype.name
     if dtype.kind == "O" and all(isinstance(value, str) for values in filled for value in values.flat):
         return Datatype.BYTES, "object"
     remedy = "use a DataFrame for columns of several types, and NaN or an empty string for a missing value"
     raise SaveError(f"{place}: expected an array of only numbers or only strings, got {dtype}; {remedy}")
+
+
+def _has_large_integers(values: np.ndarray[Any, Any]) -> bool:
+    return values.dtype.kind in "iu" and bool((abs(values) >= _LARGE_INTEGER).any())
 
 
 def merge_shapes(place: str, shapes: Iterable[tuple[int, ...]]) -> tuple[int, ...]:

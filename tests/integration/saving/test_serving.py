@@ -62,7 +62,7 @@ def test_exception_fails_only_its_request_and_the_log_has_the_traceback(tmp_path
     counts = ["nan" if row == 5 else str(row) for row in range(16) if row != 9]
     assert [response.json()["predictions"][0]["count"] for response in responses] == counts
     assert responses[3].json()["predictions"][0]["value"] == pytest.approx(10)
-    assert 'lambda word: {"a": 1, "b": 2, "c": 3}[word]' in log.read_text()
+    assert "lengths = frame.word.map(lambda word" in log.read_text()
 
 
 def test_save_and_each_new_replica_reject_results_that_differ(tmp_path, capfd):
