@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import subprocess
 import sys
@@ -199,6 +200,22 @@ def url(manifest: Path) -> Iterator[str]:
 @pytest.mark.parametrize("table", ["data/rows.parquet", "data/rows.jsonl"])
 def test_predict_sends_each_cell_exactly_and_returns_every_result(url: str, table: str) -> None:
     assert_results(json.loads(run("predict", url, "--data", table, "-o", "json"))["outputs"])
+
+
+def test_json_record_holds_a_file_beside_columns_and_never_a_path(url: str) -> None:
+    (model,) = requests.get(f"{url}/v1/models", timeout=60).json()["models"]
+    photo = Path("server-side.bin").absolute()
+    photo.write_bytes(b"content")
+    record = {"signal": [[1, 2, 3]], "age": 11, "day": None, "title": "", "body": "long " * 50_000}
+
+    def post(file: object) -> requests.Response:
+        body = {"instances": [{**record, "photo": file}]}
+        return requests.post(f"{url}/v1/models/{model}:predict", json=body, timeout=60)
+
+    (result,) = post({"b64": base64.b64encode(b"content").decode()}).json()["predictions"]
+    assert result["checksum"] == zlib.crc32(b"content")
+    assert json.loads(result["echo"]) == ["", "", record["body"]]
+    assert post(str(photo)).status_code == 400
 
 
 def test_predict_prints_and_saves_results_that_vary_in_length(url: str) -> None:

@@ -195,6 +195,32 @@ def test_served_windows_and_flips_match_monai(tmp_path: Path) -> None:
     np.testing.assert_allclose(served["logits"][0], expected[0], rtol=0, atol=1e-4)
 
 
+def test_flips_keep_the_outputs_of_each_member(tmp_path: Path) -> None:
+    files = [write_model(tmp_path / f"m{gain}.onnx", VOLUME_NET, gain) for gain in (1, 2)]
+    spec = {
+        "transforms": [{"type": "Flips"}],
+        "members": [
+            {"name": file.stem, "model": {"uri": file.as_uri(), "format": "ONNX"}, "batchSizes": [4]} for file in files
+        ],
+        "inputs": [declare_image(1, 6, 8, 8, datatype="FP32")],
+        "outputs": [{"name": "logits", "datatype": "FP32", "shape": [1, 6, 8, 8], "kind": "Regression"}],
+        "devices": {"kinds": ["CPU"], "max": 1},
+    }
+    volumes = np.random.default_rng(0).normal(size=(2, 1, 6, 8, 8)).astype(np.float32)
+    with Ensemble.load(write_manifest(tmp_path / "ensemble.yaml", {"InferenceEnsemble": spec})) as ensemble:
+        served = ensemble.predict(volumes, members=True, disagreement=True)
+
+    expected = []
+    for file in files:
+        session = onnxruntime.InferenceSession(file)
+        (plain,) = session.run(None, {"image": volumes})
+        (mirrored,) = session.run(None, {"image": volumes[..., ::-1]})
+        expected.append((plain + mirrored[..., ::-1]) / 2)
+        np.testing.assert_allclose(served[f"logits@{file.stem}"], expected[-1], atol=1e-5)
+    np.testing.assert_allclose(served["logits"], np.mean(expected, axis=0), atol=1e-5)
+    assert (served["disagreement.variance"] > 0).tolist() == [True, True]
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("gain", "side", "is_reduced", "reason"),

@@ -17,12 +17,17 @@ from ensemble_runtime.errors import DataError, ManifestError
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.evaluate.ensemble import EvaluateOptions, evaluate_ensemble
 from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
+from support.sample_transforms import declare
 
 MODEL = {"uri": "file:///model.onnx", "format": "ONNX", "sha256": "a" * 64}
 X = {"name": "x", "datatype": "FP32", "shape": [4]}
 Y = {"name": "y", "datatype": "FP32", "shape": [2], "kind": "Binary", "classes": ["no", "yes"]}
 CALIBRATION = Calibration(model=MODEL["sha256"], tensors={"x": TensorRange(low=0, high=1)}).encode()
 STACKING = {"rule": "Stacking", "model": MODEL}
+COMBINED_BY_TRANSFORM = {
+    "combination": {"rule": "Transform", "predictions": "Values"},
+    "transforms": declare("CountingMerges", memberOutputs=True),
+}
 
 CHANGES: dict[Feature, dict[str, Any]] = {
     features.LEVELS: {"b": {"level": 2}, "inputs": X | {"name": "s", "shape": [2], "stack": {"groups": [["a"]]}}},
@@ -33,6 +38,8 @@ CHANGES: dict[Feature, dict[str, Any]] = {
     features.PER_ROW_RULE: {"combination": STACKING},
     features.ALL_MEMBERS_RULE: {"combination": STACKING},
     features.UNBOUNDED_RULE: {"combination": {"rule": "Median"}},
+    features.TRANSFORM_RULE: COMBINED_BY_TRANSFORM,
+    features.MEMBER_RETURNS: COMBINED_BY_TRANSFORM | {"a": {"returns": ["y"]}},
     features.UNSPLITTABLE_FORMAT: {"a": {"model": MODEL | {"format": "LightGBM"}}},
     features.PREPARE: {"a": {"prepare": MODEL}},
     features.MEMBER_COLUMNS: {"a": {"columns": ["x"]}},
@@ -51,8 +58,8 @@ def make_spec(*changes: dict[str, Any]) -> dict[str, Any]:
     spec = {"members": list(members.values()), "inputs": [X], "outputs": [Y], "combination": {}, "serving": {}}
     for change in changes:
         for key, fields in change.items():
-            if key in ("inputs", "outputs"):
-                spec[key].append(fields)
+            if key in ("inputs", "outputs", "transforms"):
+                spec.setdefault(key, []).append(fields)
             else:
                 (members | spec)[key].update(fields)
     return spec
