@@ -36,7 +36,22 @@ def _is_user_location(name: str, location: object) -> bool:
         return False
     path = Path(location)
     is_installed = not _PACKAGE_FOLDERS.isdisjoint(path.parts) or path.is_relative_to(sysconfig.get_path("stdlib"))
-    return not is_installed and path.suffix in (".py", "") and path.exists()
+    return not is_installed and path.suffix in (".py", "") and path.exists() and not _has_installer_record(path)
+
+
+@cache
+def _has_installer_record(path: Path) -> bool:
+    """Return whether an installer has written a file or a folder around it, as `pip install --target` does."""
+    return any(entry.name in _list_installed_entries(entry.parent) for entry in (path, *path.parents))
+
+
+@cache
+def _list_installed_entries(folder: Path) -> set[str]:
+    entries = set()
+    for record in folder.glob("*.dist-info/RECORD"):
+        for line in record.read_text(encoding="utf-8").splitlines():
+            entries.add(line.partition(",")[0].partition("/")[0])
+    return entries
 
 
 def import_user_package(name: str) -> list[ModuleType]:
