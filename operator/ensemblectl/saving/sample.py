@@ -19,6 +19,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.columns import encode_frame, group_by_tensor
 from ensemble_runtime.functions.layout import Column, Form, Leaf, Record
 from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import (
     assign_tensors,
@@ -36,6 +37,10 @@ TENSOR_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 
 _ANY_FILE = "application/octet-stream"
 _MAX_UNUSUAL_ROWS = 48
+
+_MIN_CATEGORY_COUNT = 3
+"""A text that fewer records share may identify a person."""
+_MAX_CATEGORY_CHARACTERS = 64
 
 
 @dataclass(frozen=True)
@@ -191,6 +196,20 @@ def declare_record(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]:
     for columns in group_by_tensor(layout.columns).values():
         specs.append(ItemSpec(**declare_columns(columns, UNLIMITED)))
     return specs
+
+
+def add_category_examples(spec: ItemSpec, samples: Sequence[Sample]) -> ItemSpec:
+    """Give each Text column its commonest category as an example, since a fitted encoder rejects a synthetic text."""
+    if ColumnType.TEXT not in (spec.column_types or ()):
+        return spec
+    records = [{str(name): value for name, value in record.items()} for sample in samples for record in sample.records]
+    examples = []
+    for name in spec.columns or ():
+        texts = Counter(record[name] for record in records if isinstance(record[name], str))
+        text, count = next(iter(texts.most_common(1)), ("", 0))
+        is_category = count >= _MIN_CATEGORY_COUNT and len(text) <= _MAX_CATEGORY_CHARACTERS
+        examples.append(str(text) if is_category else DEFAULT_EXAMPLES[ColumnType.TEXT][0])
+    return spec.model_copy(update={"examples": tuple(examples), "public_examples": True})
 
 
 def encode_sample(layout: Record, sample: Sample) -> dict[str, Array]:

@@ -28,7 +28,7 @@ from ensemblectl.saving.members import Batching, find_max_length, predict_tensor
 from ensemblectl.saving.outputs import MemberOutputs, declare_outputs, declare_results
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import Probes
-from ensemblectl.saving.sample import declare_record
+from ensemblectl.saving.sample import add_category_examples, declare_record
 
 
 @dataclass(frozen=True)
@@ -116,8 +116,15 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
 
     ensemble = _build_layout(plain, record, arguments, members, output_layouts, packs_rows)
     results = declare_results([result for run in runs for result in run.results]) if definition.combine else None
-    items = declare_record(record, [run.sample for run in runs])
+    items = _declare_items(record, runs, probes)
     return Signature(ensemble, items, specs, outputs, results, runs, len(verified), rows, members, truncated)
+
+
+def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[ItemSpec]:
+    # Probes are copies of one record, whose texts would then seem to be common.
+    probe_ids = set(map(id, (*probes.missing, *probes.resized)))
+    unchanged = [run.sample for run in runs if id(run) not in probe_ids]
+    return [add_category_examples(spec, unchanged) for spec in declare_record(record, [run.sample for run in runs])]
 
 
 def _describe_functions(definition: Definition, runs: Sequence[Run]) -> list[Value]:
