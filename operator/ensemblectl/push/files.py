@@ -15,12 +15,15 @@ from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.model_files import FetchedFile
 from ensemble_runtime.config import Member, ModelSource
-from ensemble_runtime.config.transforms.spec import TransformFile
+from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
+from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemblectl.local.models import fetch_models
 
 SAMPLES_FIELD = ("spec", "verification")
+DATA_FIELDS = (SAMPLES_FIELD, ("spec", "transforms", 0, "files", RESULTS_ROLE))
+"""The files that contain records of the user's data."""
 _BLOCK_BYTES = 2**20
 
 Progress = Callable[["LocalFile", int], None]
@@ -73,8 +76,10 @@ def find_sources(value: object, field: FieldPath = ("spec",)) -> Iterator[tuple[
     """Yield each file that a spec names, local or remote, with the path of its field."""
     if isinstance(value, ModelSource):
         yield field, value
-    elif isinstance(value, TransformFile | Verification):
+    elif isinstance(value, Verification):
         yield field, value.source
+    elif isinstance(value, TransformSpec):
+        yield from find_sources(value.sources, (*field, "files"))
     elif isinstance(value, BaseModel):
         for name, info in type(value).model_fields.items():
             yield from find_sources(getattr(value, name), (*field, info.alias or name))

@@ -28,7 +28,7 @@ from ensemblectl.push.cluster_manifest import (
     set_secret,
 )
 from ensemblectl.push.destination import parse_destination, upload_bundles
-from ensemblectl.push.files import SAMPLES_FIELD, Bundle, collect_bundles, find_sources
+from ensemblectl.push.files import DATA_FIELDS, Bundle, collect_bundles, find_sources
 from ensemblectl.push.images.builder import parse_reference
 from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
 
@@ -114,15 +114,15 @@ def _check_references(images: ImageOptions) -> None:
 def _list_files(bundles: Mapping[FieldPath, Bundle]) -> None:
     width = max((len(spell(field)) for field in bundles), default=0)
     for field, bundle in bundles.items():
-        remark = "  (samples: contains your data)" if field == SAMPLES_FIELD else ""
+        remark = "  (samples: contains your data)" if field in DATA_FIELDS else ""
         for file in bundle.files:
             typer.echo(f"{spell(field):<{width}}  {decimal(file.size):>10}  {os.path.relpath(file.path)}{remark}")
     note("dry run: nothing was uploaded")
 
 
 def _print_advice(document: Object, bundles: Mapping[FieldPath, Bundle]) -> None:
-    if SAMPLES_FIELD in bundles:
-        note(f"{bundles[SAMPLES_FIELD].files[0].name} contains rows of your data; restrict access to the destination")
+    for field in filter(bundles.__contains__, DATA_FIELDS):
+        note(f"{bundles[field].files[0].name} contains rows of your data; restrict access to the destination")
     if any("secretName" not in get_field(document, field) for field in bundles):
         note("without --secret, pods need a workload identity or public access to download the files")
     if len(json.dumps(document)) > _MAX_ANNOTATION_BYTES:

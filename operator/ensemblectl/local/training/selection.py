@@ -53,7 +53,7 @@ def is_in_training_environment() -> bool:
 
 
 def list_trained_models(spec: EnsembleSpec, *, fetch: bool = True) -> list[TrainedModel]:
-    """Return the models of an ensemble whose versions of training are known.
+    """Return the models and the transforms' files whose versions of training are known.
 
     Args:
         fetch: Whether to download remote files that may record versions.
@@ -61,6 +61,8 @@ def list_trained_models(spec: EnsembleSpec, *, fetch: bool = True) -> list[Train
     sources = {member.name: member.model for member in spec.members}
     if spec.combination.model is not None:
         sources[STACKING_MODEL] = spec.combination.model
+    for index, transform in enumerate(spec.transforms or ()):
+        sources |= {f"transforms[{index}].files.{role}": source for role, source in transform.sources.items()}
     models = [read_trained_model(name, source, fetch=fetch) for name, source in sources.items()]
     return [model for model in models if model.pins]
 

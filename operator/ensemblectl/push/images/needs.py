@@ -14,7 +14,14 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.util.filesystems import STORE_EXTRAS
 from ensemble_runtime.util.installation import list_requirements
 from ensemble_runtime.versions.installed import describe_mismatch
-from ensemble_runtime.versions.pins import PYTHON, parse_requirements, select_required, split_pin, to_versions
+from ensemble_runtime.versions.pins import (
+    PYTHON,
+    parse_release,
+    parse_requirements,
+    select_required,
+    split_pin,
+    to_versions,
+)
 from ensemblectl.local.training.requirements import PROJECT, TrainedModel, parse_name
 from ensemblectl.local.training.selection import read_trained_model
 from ensemblectl.messages import format_names
@@ -106,6 +113,19 @@ def list_problems(needs: Needs) -> list[str]:
         if any(parse_name(requirement) not in installed for requirement in list_requirements([extra])):
             problems.append(f"the image lacks the extra '{extra}'")
     return problems
+
+
+def list_major_differences(needs: Needs) -> list[str]:
+    """Describe the packages of the user's code that the runtime image has in another major version."""
+    installed = read_image_versions(needs.variant)
+    differences = set()
+    for field, source in needs.sources.items():
+        if not source.allow_code:
+            continue
+        for name, version in to_versions(needs.models[field].pins).items():
+            if parse_release(installed.get(name, version))[0] != parse_release(version)[0]:
+                differences.add(f"{name} {installed[name]} instead of {version}")
+    return sorted(differences)
 
 
 def list_absent_packages(model: TrainedModel, variant: str) -> list[str]:

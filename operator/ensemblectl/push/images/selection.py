@@ -20,7 +20,13 @@ from ensemblectl.push.images.context import (
     render_context,
     write_context,
 )
-from ensemblectl.push.images.needs import Needs, collect_needs, list_absent_packages, list_problems
+from ensemblectl.push.images.needs import (
+    Needs,
+    collect_needs,
+    list_absent_packages,
+    list_major_differences,
+    list_problems,
+)
 
 
 @dataclass(frozen=True)
@@ -97,6 +103,10 @@ def _check_runtime_image(needs: Needs) -> None:
     if absent:
         names = format_names(sorted(absent))
         warn(f"the runtime image lacks {names}; if the ensemble imports them, pass --build-image or --image")
+    differences = list_major_differences(needs)
+    if differences:
+        names = format_names(differences)
+        warn(f"the runtime image has {names}, with which your code may return other results; pass --build-image")
 
 
 def _render_context(needs: Needs, options: ImageOptions) -> BuildContext:

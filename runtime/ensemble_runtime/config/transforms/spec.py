@@ -77,6 +77,12 @@ class TransformSpec(Schema):
         "`allowCustomCode`."
     )
 
+    @property
+    def sources(self) -> dict[str, ModelSource]:
+        """The files by role, each with this transform's opt-in for code, which also covers their packages."""
+        opt_in = {"allow_code": self.allow_code}
+        return {role: file.source.model_copy(update=opt_in) for role, file in (self.files or {}).items()}
+
     def parse_options(self) -> TransformOptions:
         """Return the options as an instance of their type's class.
 
