@@ -45,6 +45,8 @@ class RowSource:
     max_rows: int
     labels: str | None = None
     """A column that is not an input."""
+    is_generated: bool = False
+    """Whether this command has written the file, so that notes on its columns would mean nothing to the user."""
 
     def __post_init__(self) -> None:
         if self.path == STDIN:
@@ -97,7 +99,8 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
         paths = {index: Path(items[index].files[0].path) for index in names}
         return SelectedRows(to_file_inputs(chosen_items, server), indices, len(items), chosen_items, names, files=paths)
     find_labels = partial(match_columns, [] if source.labels is None else [source.labels])
-    schema = TableSchema(server.inputs, source.options.columns, cache(note), find_labels=find_labels)
+    warn = (lambda _: None) if source.is_generated else cache(note)
+    schema = TableSchema(server.inputs, source.options.columns, warn, find_labels=find_labels)
     parsed = read_selected(find_sources(source.path), schema, source.options.text_format)
     if isinstance(parsed, ImageFolder):  # only the selected images are decoded
         indices = _choose_indices(len(parsed.files), source.max_rows)

@@ -71,7 +71,7 @@ def check_members_on_rows(
             return on_photos, None
         max_bytes = _limit_input_bytes(served.spec)
         rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=max_bytes))
-        source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items))
+        source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items), is_generated=True)
         write_npz(source.path, rows.inputs)
         served_rows = serve_rows(server, source)
         checks = check_members(served_rows, source, tolerance) if compare else []

@@ -42,7 +42,10 @@ class Alignment:
         expected = self._select_output(spec, library_outputs, served)
         if self._has_class_scores(spec):
             return self._pair_probabilities(spec, expected.astype(np.float64), served.astype(np.float64))
-        if spec.kind is OutputKind.EMBEDDING:
+        lacks_negative_class = spec.kind is None and spec.shape == (2,) and expected.size == len(expected)
+        if lacks_negative_class:  # a booster returns one probability, and its scikit-learn wrapper both
+            expected = add_negative_class(expected)
+        elif spec.kind is OutputKind.EMBEDDING:
             expected = expected / np.maximum(np.linalg.norm(expected, axis=-1, keepdims=True), 1e-30)
             served = served[..., : expected.shape[-1]]  # narrower members are padded with zeros
         elif spec.classes and not spec.labels:

@@ -45,7 +45,7 @@ from ensemblectl.verify.references.libraries.base import (
     Subject,
 )
 from ensemblectl.verify.references.libraries.networks import open_onnx_reference, open_torch_reference
-from ensemblectl.verify.references.libraries.rows import UserRows, read_user_rows
+from ensemblectl.verify.references.libraries.rows import UserRows, make_array_rows, read_user_rows
 from ensemblectl.verify.references.libraries.stacks import add_stacked_columns, list_member_inputs
 from ensemblectl.verify.references.libraries.tables import open_table_reference
 from ensemblectl.verify.references.photos import open_photo_reference, restore_boxes
@@ -207,6 +207,12 @@ class _Checker:
         model = fetch(member.model, self._cache)
         _reject_unsafe_file(member.model, model.path)
         inputs = list_member_inputs(self._request, member)
+        selected = tuple(spec for spec in inputs if spec.name in (member.columns or ()) and spec.name in rows.arrays)
+        takes_whole_arrays = bool(selected) and len(selected) == len(member.columns or ())
+        if takes_whole_arrays:  # the inputs of other members may have columns with the same names
+            inputs = selected
+            rows = make_array_rows(rows.file, {spec.name: rows.arrays[spec.name] for spec in inputs}, inputs)
+            member = member.model_copy(update={"columns": None})
         subject = Subject(member, model.path, inputs, partial(fetch_folder, self._cache, self._cleanup))
         with _report_load_errors():
             return open_reference(subject, rows)
@@ -216,7 +222,7 @@ class _Checker:
         self._first_classes = self._first_classes or reference.classes
         tolerance = self._request.tolerances[member.name]
         findings = _Findings(unconfirmed=[reference.unconfirmed] if reference.unconfirmed else [])
-        for spec in self._list_comparable_outputs():
+        for spec in self._list_comparable_outputs(member):
             candidate = self._pair_output(member, reference, spec, result)
             comparison = summarize_differences(spec.name, candidate.values, candidate.rows, tolerance)
             findings.comparisons.append(comparison)
@@ -249,14 +255,14 @@ class _Checker:
         tolerance = self._request.tolerances[member.name]
         for cause, predict in reference.default_calls.items():
             result = _run_library(reference.library, predict, self._rows)
-            for spec in self._list_comparable_outputs():
+            for spec in self._list_comparable_outputs(member):
                 candidate = self._pair_output(member, reference, spec, result)
                 comparison = summarize_differences(spec.name, candidate.values, candidate.rows, tolerance)
                 if comparison.mismatched_rows:
                     yield DeliberateDifference(cause=cause, comparison=comparison)
 
-    def _list_comparable_outputs(self) -> list[TensorSpec]:
-        return [spec for spec in self._request.outputs if not spec.is_derived]
+    def _list_comparable_outputs(self, member: Member) -> list[TensorSpec]:
+        return [spec for spec in member.select_outputs(self._request.outputs) if not spec.is_derived]
 
     def _require_comparable_outputs(self) -> None:
         if any(spec.kind is OutputKind.DETECTION for spec in self._request.outputs):
@@ -268,7 +274,7 @@ class _Checker:
         request = self._request
         return Alignment(
             member,
-            request.outputs,
+            member.select_outputs(request.outputs),
             request.combination,
             reference.classes,
             reference.returns_logits,

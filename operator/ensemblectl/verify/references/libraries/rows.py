@@ -126,6 +126,11 @@ def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
 def _read_numpy(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     loaded = load_numpy_file(file.path)
     arrays = {inputs[0].name: loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
+    return make_array_rows(file, arrays, inputs)
+
+
+def make_array_rows(file: DataFile, arrays: dict[str, Array], inputs: Sequence[TensorSpec]) -> UserRows:
+    """Return the rows of some arrays, with a table of those whose columns have names."""
     columns = {name: values for name, values in arrays.items() if values.ndim == 1}
     for spec in inputs:
         if spec.columns and spec.name in arrays and arrays[spec.name].ndim == 2:
