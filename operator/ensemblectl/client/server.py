@@ -128,7 +128,8 @@ class ServedModel:
         if needs_members and not self.can_return_members:
             raise DataError(
                 f"the transforms of '{self.model}' merge its outputs, so the members' own outputs and their "
-                "disagreement are not available; remove the option, and compare members with `ensemblectl evaluate`"
+                "disagreement are not available; remove the option. Unless the rule is Transform, "
+                "`ensemblectl evaluate` compares the members"
             )
 
     @property

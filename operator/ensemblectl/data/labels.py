@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns, normalize_name
@@ -454,6 +455,11 @@ def with_item_outputs(spec: EnsembleSpec) -> EnsembleSpec:
     return spec.model_copy(update=changes)
 
 
+def to_scoring_combination(combination: Combination) -> Combination:
+    """Return a rule with which the metrics treat texts as classes, which the rule Transform does not."""
+    return combination if rule_traits(combination.rule).combines else Combination(predictions=Predictions.VALUES)
+
+
 def _without_logits(declaration: _Declaration) -> _Declaration:
     """Declare probabilities, which the combination has made of logits before a transform sees them."""
     if declaration.predictions is not Predictions.LOGITS:
@@ -474,12 +480,17 @@ def keep_labelled_rows(
     arrays = {name: array[known] for name, array in arrays.items()}
     if files is not None:
         files = ImageFolder(files.folder, tuple(compress(files.files, known)))
-    if not output.fixed:
+    if not output.fixed or has_open_kind(spec, output):
         return HeldOutSet(arrays, found[known], False, output, files)
     found = found.copy()
     found[~known] = found[known][0]  # keep the file's row numbers in error messages
     targets = to_targets(found, output, (rows, *output.shape), scored=has_class_scores(spec, output))
     return HeldOutSet(arrays, targets[known], True, output, files)
+
+
+def has_open_kind(spec: EnsembleSpec, output: TensorSpec) -> bool:
+    """Return whether an output is a number from the user's combine function, whose meaning only its labels show."""
+    return output.kind is None and not output.text and not rule_traits(spec.combination.rule).combines
 
 
 def count_label_columns(output: TensorSpec) -> int:

@@ -31,8 +31,10 @@ from ensemblectl.data.labels import (
     encode_text_output,
     evaluated_output,
     has_class_scores,
+    has_open_kind,
     match_member_spelling,
     read_held_out,
+    to_scoring_combination,
     with_item_outputs,
 )
 from ensemblectl.data.readers.formats import import_pyarrow
@@ -49,6 +51,7 @@ from ensemblectl.evaluate.rendering import (
     parse_metric,
 )
 from ensemblectl.evaluate.report import Disagreement, EvaluationReport
+from ensemblectl.evaluate.result_kinds import infer_result_kind
 from ensemblectl.evaluate.worst_files import name_worst_files
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.models import dump_config, fetch_digests
@@ -61,6 +64,7 @@ from ensemblectl.tuning.search_scope import explain_invalid_cascade
 from ensemblectl.tuning.stored_outputs import recall_outputs
 
 _ROWS_PER_REQUEST = 256
+_NO_MEMBER_RESULTS = "with the rule Transform, a single member has no result"
 _Outputs = Mapping[str, Any]
 """The arrays of the combined outputs by name, and of the members' as `<output>@<member>`."""
 
@@ -211,6 +215,8 @@ def _evaluate_items(
     else:
         return _evaluate_logged_items(manifest.ensemble, output, options)
     predictions = _Predictions(*predict_items(manifest, options.profiles, held_out), baseline=baseline)
+    if not rule_traits(spec.combination.rule).combines:
+        return _evaluate_without_members(manifest.ensemble, predictions, options, _NO_MEMBER_RESULTS)
     items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
     scored = with_item_outputs(drop_cascade(manifest.ensemble).spec)
     return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
@@ -221,21 +227,32 @@ def _evaluate_logged_items(
 ) -> tuple[_Predictions, EvaluationReport]:
     """Score the results as they were served. The server has no result of a single member for a merged item."""
     logged, counts = _read_log(ensemble, output, options)
-    # The runtime scores an ensemble beside its members, so the results also stand in for one member.
+    reason = "the log has no results of single members if a transform merges them; use --data"
+    if not rule_traits(ensemble.spec.combination.rule).combines:
+        reason = _NO_MEMBER_RESULTS
+    predictions, report = _evaluate_without_members(ensemble, logged, options, reason)
+    return predictions, report | {"log": counts}
+
+
+def _evaluate_without_members(
+    ensemble: InferenceEnsemble, predictions: _Predictions, options: EvaluateOptions, reason: str
+) -> tuple[_Predictions, EvaluationReport]:
+    """Score only the ensemble's results. The report gives `reason` for the lack of members."""
     spec = with_item_outputs(drop_cascade(ensemble).spec)
+    held_out = predictions.held_out
+    if has_open_kind(spec, held_out.output):
+        held_out = infer_result_kind(held_out, predictions.outputs[held_out.output.name])
+        predictions = replace(predictions, held_out=held_out)
+
+    # The runtime scores an ensemble beside its members, so the results also stand in for one member.
     stand_in = spec.members[0].model_copy(update={"shadow": False, "weight": 1.0})
-    copies = {f"{name}@{stand_in.name}": values for name, values in logged.outputs.items()}
-    predictions = replace(logged, outputs={**logged.outputs, **copies})
-    alone = spec.model_copy(update={"members": (stand_in,)})
-    skipped = {"subsetsSkipped": "the log has no results of single members if a transform merges them; use --data"}
-    report = _evaluate(alone, predictions, None, _parse_metric_option(options), settings={"areItems": True, **skipped})
+    copies = {f"{name}@{stand_in.name}": values for name, values in predictions.outputs.items()}
+    doubled = replace(predictions, outputs={**predictions.outputs, **copies}, plan=None)
+    alone = spec.model_copy(update={"members": (stand_in,), "combination": to_scoring_combination(spec.combination)})
+    settings = {"areItems": True, "subsetsSkipped": reason}
+    report = _evaluate(alone, doubled, None, _parse_metric_option(options), settings=settings)
     disagreement = Disagreement(measure=report["disagreement"]["measure"], pairs=[])
-    return logged, report | {
-        "subsetsSkipped": skipped["subsetsSkipped"],
-        "members": [],
-        "disagreement": disagreement,
-        "log": counts,
-    }
+    return predictions, report | {"subsetsSkipped": reason, "members": [], "disagreement": disagreement}
 
 
 def _read_log(

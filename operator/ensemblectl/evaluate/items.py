@@ -1,7 +1,7 @@
 """Predicts held-out items through transforms that merge the outputs, such as boxes in a photo's pixels.
 
 The server has no result of a single member for such an item. Each member is therefore served alone, with the same
-transforms.
+transforms. With the rule Transform that is impossible, and only the ensemble has results.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ def predict_items(
         shapes, outputs = _request_outputs(server.model, held_out, max_bytes)
         plan = server.plan
     combined = dict(outputs)
-    for member in members:
+    has_member_results = rule_traits(manifest.ensemble.spec.combination.rule).combines
+    for member in members if has_member_results else ():
         own = combined
         if len(members) > 1:
             note_if_no_tty(f"predicting with member '{member.name}' alone")

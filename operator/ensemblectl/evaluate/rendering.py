@@ -229,6 +229,10 @@ def _members_table(report: EvaluationReport) -> Table:
         rows.append([entry["name"], *cells, without, format_duration(entry["secondsPerRow"])])
     if not report["ensemble"]["secondsPerRow"]:
         columns, rows = columns[:-1], [row[:-1] for row in rows]
+    if not report["members"]:
+        position = 1 + len(names)
+        columns.pop(position)
+        rows[0].pop(position)
     title = f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble")
     return title, columns, rows
 
