@@ -51,24 +51,36 @@ def split_items(spec: EnsembleSpec, items: Arrays, *, max_bytes: int) -> ItemRow
     Raises:
         EnsembleError: A transform cannot be loaded or fails, or an item is invalid.
     """
+    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
+        return run_split(write_items(spec, items, Path(folder), max_bytes=max_bytes))
+
+
+def write_items(
+    spec: EnsembleSpec, items: Arrays, folder: Path, *, max_bytes: int, rows_per_item: int = _ROWS_PER_ITEM
+) -> SplitRequest:
+    """Write items into a folder, and return the request that splits them; see `split_items`."""
     count = max(1, max_bytes // spec.row_bytes) if all(tensor.fixed for tensor in spec.inputs) else None
     items = {name: values[:count] for name, values in items.items()}
     accepts_files = {tensor.name for tensor in spec.request_signature.inputs if tensor.media_types}
-    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder, progress() as bar:
+    with storage_errors("the temporary folder (TMPDIR)"):
+        batches = tuple(_write_batches(items, accepts_files, folder))
+    return SplitRequest(
+        transforms=spec.transforms or (),
+        inputs=spec.inputs,
+        outputs=spec.outputs,
+        members=tuple(to_runtime_member(member, member.digest or _UNPINNED) for member in spec.members),
+        combination=spec.combination,
+        batches=batches,
+        rows_per_item=rows_per_item,
+        max_bytes=max_bytes,
+        folder=folder,
+    )
+
+
+def run_split(request: SplitRequest) -> ItemRows:
+    """Return the rows of the items that `write_items` has written."""
+    with progress() as bar:
         bar.add_task("transforming", total=None, detail="")
-        with storage_errors("the temporary folder (TMPDIR)"):
-            batches = tuple(_write_batches(items, accepts_files, Path(folder)))
-        request = SplitRequest(
-            transforms=spec.transforms or (),
-            inputs=spec.inputs,
-            outputs=spec.outputs,
-            members=tuple(to_runtime_member(member, member.digest or _UNPINNED) for member in spec.members),
-            combination=spec.combination,
-            batches=batches,
-            rows_per_item=_ROWS_PER_ITEM,
-            max_bytes=max_bytes,
-            folder=Path(folder),
-        )
         written = list(run_runtime_command(SPLIT, request))
         inputs = {name: _read_rows([rows.arrays[name] for rows in written]) for name in written[0].arrays}
     return ItemRows(inputs, np.array([item for rows in written for item in rows.items], np.intp))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pydantic import Field
 
 from ensemble_runtime.commands.base import CACHE, Command
+from ensemble_runtime.commands.item_split import SplitRequest
 from ensemble_runtime.config import TensorSpec
 from ensemblectl.optimize.report import OptimizationReport
 from ensemblectl.tuning.commands import RecallRequest, SearchScope
@@ -20,6 +21,9 @@ class OptimizationRequest(RecallRequest):
     labelled: TensorSpec | None = Field(None, description="The output that the labels belong to.")
     preview: bool = Field(False, description="Only write the FP32 result of `labelled` for some rows to `preview.npy`.")
     scope: SearchScope | None = Field(None, description="Without it, only precisions change, and FP32 keeps a cascade.")
+    items: SplitRequest | None = Field(
+        None, description="Compare the results of these items, and count them in `rows`. `items.npy` has each row's."
+    )
 
 
 OPTIMIZE: Command[OptimizationRequest, OptimizationReport | NoReport | TrialProgress] = Command(

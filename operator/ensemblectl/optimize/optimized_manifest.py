@@ -8,11 +8,40 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.config import Cascade, Member
+from ensemble_operator.api.manifest import update_spec
+from ensemble_runtime.config import Cascade, Member, Precision
+from ensemble_runtime.errors import DataError
 from ensemblectl.manifest_editor import remove_cascade, remove_member, set_cascade, set_precisions
 from ensemblectl.manifest_file import edit_manifest, read_manifest
 from ensemblectl.messages import format_names, note
 from ensemblectl.optimize.report import OptimizationReport
+from ensemblectl.verify.members import start_server
+from ensemblectl.verify.saved import compare_with_saved, read_saved_cases, remove_saved_results
+
+
+def check_saved_results(file: Path, report: OptimizationReport, members: Sequence[Member]) -> None:
+    """Check that a replica with the new precisions would start, which it does only with the results of `save`.
+
+    Raises:
+        EnsembleError: The results differ, or the ensemble does not start.
+    """
+    manifest = read_manifest(file, to_evaluate=True)
+    changes = {}
+    for member in _list_changed_members(report, members):
+        changes[member.name] = {"precision": Precision(member.precision), "calibration": member.calibration}
+    drops_members = any(entry["variant"] is None for entry in report["members"])
+    cases = read_saved_cases(manifest.ensemble.spec) if changes and not drops_members else ()
+    if not cases:
+        return
+    optimized = tuple(member.model_copy(update=changes.get(member.name)) for member in manifest.ensemble.spec.members)
+    with start_server(update_spec(remove_saved_results(manifest), members=optimized)) as server:
+        comparisons = compare_with_saved(server, cases, None)
+    for comparison in comparisons:
+        if comparison.is_mismatch:
+            raise DataError(
+                f"--write: {file} is unchanged, because '{comparison.output}' would differ from the results of `save` "
+                f"by up to {comparison.largest_difference:.2g}; raise --agreement, or remove the file `results`"
+            )
 
 
 def write_optimization(file: Path, report: OptimizationReport, members: Sequence[Member]) -> None:

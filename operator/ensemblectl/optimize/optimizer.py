@@ -3,6 +3,8 @@
 The rows are split at random. Calibration rows give the INT8 ranges. Search rows give the time and the outputs of each
 variant of each member, and from those a sequence of ever cheaper and less exact configurations. Test rows then decide
 how far along that sequence to go, so a poor sequence can only cost speed.
+
+With the rule Transform, whole items take the place of these rows, and members run on all rows of each.
 """
 
 from __future__ import annotations
@@ -13,10 +15,12 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.config import Combination, Predictions
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.metrics import Array
 from ensemblectl.optimize.commands import OptimizationRequest
+from ensemblectl.optimize.item_results import ItemCombiner
 from ensemblectl.optimize.report import (
     CandidateReport,
     Cost,
@@ -62,8 +66,16 @@ class _Optimization:
         self._request = request
         self._config = request.config
         self._rows = split_rows(request.rows, request.agreement, request.max_rows, is_joint=request.scope is not None)
+        self._items: ItemCombiner | None = None
+        self._scored = self._config
+        """The ensemble with the outputs that are compared."""
+        if request.items is not None:
+            self._items = ItemCombiner(request.items, np.load(request.folder / "items.npy"), cache)
+            changes = {"outputs": self._items.outputs, "combination": Combination(predictions=Predictions.VALUES)}
+            self._scored = self._config.model_copy(update=changes)
+        self._item_results: dict[tuple[Configuration, bytes], Outputs] = {}
         self._runner = VariantRunner(self._config, request.folder, cache, emit)
-        self._references = self._runner.measure_references(self._rows["search"])
+        self._references = self._runner.measure_references(self._list_member_rows(self._rows["search"]))
         self._variants = [[reference] for reference in self._references]
         """All variants of each member, for the report."""
         self._choices = self._variants
@@ -79,12 +91,12 @@ class _Optimization:
             self._reference_simulator = Simulator(
                 self._config.model_copy(update={"combination": combination}), None, seconds
             )
-        self._agreement = Agreement(self._config, request.tolerance, self._combine_references(self._rows["search"])[0])
+        self._agreement = Agreement(self._scored, request.tolerance, self._combine_references(self._rows["search"])[0])
 
     def write_preview(self) -> None:
         assert self._request.labelled is not None
         expected, _ = self._combine_references(self._rows["search"])
-        names = [spec.name for spec in self._config.outputs]
+        names = [spec.name for spec in self._scored.outputs]
         np.save(self._request.folder / "preview.npy", expected[names.index(self._request.labelled.name)])
 
     def search_precisions(self) -> OptimizationReport:
@@ -126,9 +138,9 @@ class _Optimization:
         return report
 
     def _try_precisions(self) -> None:
-        self._variants = self._runner.measure_variants(
-            self._references, self._rows["calibration"], self._rows["search"]
-        )
+        calibration = self._list_member_rows(self._rows["calibration"])
+        search = self._list_member_rows(self._rows["search"])
+        self._variants = self._runner.measure_variants(self._references, calibration, search)
         self._choices = [[variant for variant in own if variant.skipped is None] for own in self._variants]
 
     def _keep_precisions(self) -> None:
@@ -164,12 +176,14 @@ class _Optimization:
             return 0.0
         selection = tuple(variant if other == member else 0 for other in range(len(self._references)))
         actual, _ = self._combine(Configuration(selection), self._rows["search"])
-        own = measure_own_error(self._references[member], self._choices[member][variant], self._rows["search"])
+        rows = self._list_member_rows(self._rows["search"])
+        own = measure_own_error(self._references[member], self._choices[member][variant], rows)
         return self._agreement.measure_error(expected, actual) + _TIE_BREAK * (own or 0.0)
 
     def _limit_test_rows(self, steps: Sequence[Configuration], min_multiple: int) -> None:
         needed = count_test_rows_needed(self._request.agreement)
         seconds = sum(variant.seconds for variant in {*self._references, *self._list_variants(*steps)})
+        seconds *= len(self._list_member_rows(self._rows["search"])) / len(self._rows["search"])
         affordable = int(_TEST_SECONDS * len(self._config.devices) / seconds) // needed * needed
         limit = self._request.max_rows or max(affordable, min_multiple * needed)
         self._rows["test"] = self._rows["test"][: limit if steps else 0]
@@ -179,12 +193,12 @@ class _Optimization:
         if not steps:
             return []
         rows = self._rows["test"]
-        self._runner.require(self._references, rows, "testing FP32")
+        self._runner.require(self._references, self._list_member_rows(rows), "testing FP32")
         labels = None
         if self._request.labelled is not None:
             labels = Labels(self._request.labelled, np.load(self._request.folder / "truth.npy")[rows])
         expected, _ = self._combine_references(rows)
-        test = HeldOutTest(self._config, self._agreement, self._request.agreement, expected, labels)
+        test = HeldOutTest(self._scored, self._agreement, self._request.agreement, expected, labels)
         if measures_all:
             self._runner.measure(self._list_variants(*steps), rows, "testing the other precisions")
 
@@ -204,7 +218,7 @@ class _Optimization:
     def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> Outcome | None:
         variants = self._list_variants(step)
         has_failed = any(variant.skipped for variant in variants)
-        if has_failed or self._runner.measure(variants, self._rows["test"], activity):
+        if has_failed or self._runner.measure(variants, self._list_member_rows(self._rows["test"]), activity):
             return None
         return test.measure(step, self._combine(step, self._rows["test"])[0])
 
@@ -213,10 +227,22 @@ class _Optimization:
         variants = (self._choices[member][variant] for step in steps for member, variant in step.kept.items())
         return list(dict.fromkeys(variants))
 
+    def _list_member_rows(self, rows: Array) -> Array:
+        return rows if self._items is None else self._items.list_rows(rows)
+
     def _combine(self, step: Configuration, rows: Array) -> tuple[Outputs, Array]:
-        return self._simulator.combine(step, [variant.get_outputs(rows) for variant in self._list_variants(step)])
+        variants = self._list_variants(step)
+        outputs = [variant.get_outputs(self._list_member_rows(rows)) for variant in variants]
+        if self._items is None:
+            return self._simulator.combine(step, outputs)
+        key = step, rows.tobytes()
+        if key not in self._item_results:  # each call preprocesses the items again
+            self._item_results[key] = self._items.combine(rows, outputs)
+        return self._item_results[key], np.ones(len(variants))
 
     def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
+        if self._items is not None:
+            return self._combine(self._unchanged, rows)
         return self._reference_simulator.combine(self._unchanged, [x.get_outputs(rows) for x in self._references])
 
     def _report(self, steps: Sequence[Configuration], tests: Sequence[Verdict]) -> OptimizationReport:
@@ -245,7 +271,7 @@ class _Optimization:
         return report
 
     def _describe_terms(self) -> SearchTerms:
-        measures = {spec.name: select_measure(self._config, spec) for spec in self._config.outputs}
+        measures = {spec.name: select_measure(self._scored, spec) for spec in self._scored.outputs}
         unknown = {x.member.name: x.results.unknown_categories for x in self._references if x.results is not None}
         return {
             "rows": {"given": self._request.rows} | {name: len(rows) for name, rows in self._rows.items()},

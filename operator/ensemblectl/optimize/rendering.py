@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from rich.console import Group, RenderableType
 
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
+from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 from ensemblectl.evaluate.rendering import format_score, get_metric_title
 from ensemblectl.messages import format_duration, format_names
@@ -212,8 +214,10 @@ def suggest_optimization(config: RuntimeConfig) -> str | None:
 def _describe_cpu_gain(config: RuntimeConfig) -> str | None:
     can_quantize = any(member.can_quantize for member in config.members)
     names = [name for name in list_accelerated_precisions() if can_quantize or name != "INT8"]
-    if names:
+    has_network = not all(format_info(member.model.format).is_tabular for member in config.members)
+    if names and has_network:
         return f"on this CPU, neural networks run up to {4 if 'INT8' in names else 2} times as fast in {names[-1]}"
-    if config.combination.cascade is None and len(config.members) > 1:
+    can_skip_members = len(config.members) > 1 and rule_traits(config.combination.rule).combines
+    if config.combination.cascade is None and can_skip_members:
         return "most rows may need only some of the members"
     return "matrix multiplications may be faster in INT8" if can_quantize else None

@@ -12,22 +12,27 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.commands.base import parse_request
-from ensemble_runtime.config import Member, features
+from ensemble_runtime.config import Member, RuntimeConfig, features
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemblectl.choices import SearchPart
 from ensemblectl.data.annotations import BoxLabels
 from ensemblectl.data.inputs import DataOptions
-from ensemblectl.data.item_rows import ItemRows, split_items
-from ensemblectl.data.labels import HeldOutSet, read_held_out
+from ensemblectl.data.item_rows import ItemRows, run_split, split_items, write_items
+from ensemblectl.data.labels import Arrays, HeldOutSet, read_held_out
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note
 from ensemblectl.optimize.commands import OPTIMIZE, OptimizationRequest
-from ensemblectl.optimize.optimized_manifest import write_optimization
+from ensemblectl.optimize.optimized_manifest import check_saved_results, write_optimization
 from ensemblectl.optimize.report import OptimizationReport
 from ensemblectl.tuning.client import MAX_ROW_BYTES, build_config, drop_cascade, prepare_request, run_command
 from ensemblectl.tuning.search_scope import Scope, find_scope
 from ensemblectl.tuning.stored_outputs import mark_optimized
+
+_ALL_ROWS = 2**30
+_MAX_ITEM_BYTES = 2 * MAX_ROW_BYTES
+"""Only whole items count towards the test, and each may have several rows."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +67,7 @@ class Optimization:
         """
         if read_manifest(file, to_evaluate=True).ensemble.spec != self.ensemble.spec:
             raise DataError(f"--write: {file} was edited during the run; run the command again")
+        check_saved_results(file, self.report, self.members)
         write_optimization(file, self.report, self.members)
 
 
@@ -73,14 +79,18 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
     """
     ensemble, scope = _read_ensemble(file, options)
     held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
-    if ensemble.spec.transforms:
+    compares_items = not rule_traits(ensemble.spec.combination.rule).combines
+    if ensemble.spec.transforms and not compares_items:
         held_out = _split_into_rows(ensemble.spec, held_out, one_per_item=scope is not None)
     replaces_cascade = scope is not None and SearchPart.CASCADE in scope.searched
     config = build_config(drop_cascade(ensemble) if replaces_cascade else ensemble)
     with tempfile.TemporaryDirectory() as name:
-        fields = dict(prepare_request(config, held_out.arrays, Path(name)))
+        if compares_items:
+            fields = _prepare_items(ensemble.spec, config, held_out.arrays, Path(name))
+        else:
+            fields = dict(prepare_request(config, held_out.arrays, Path(name)))
         fields |= {"agreement": options.agreement, "tolerance": options.tolerance, "maxRows": options.max_rows}
-        if scope is not None:
+        if scope is not None and not compares_items:  # the rule Transform leaves only the precisions
             fields["scope"] = scope.to_request()
         request = parse_request(OptimizationRequest, fields)
         if options.labels is not None:
@@ -99,7 +109,8 @@ def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsem
     spec = ensemble.spec
     if conflict := features.explain_exclusion(spec, features.OPTIMIZE):
         raise DataError(conflict)
-    if options.labels is not None and not keeps_outputs(spec):
+    compares_parts = rule_traits(spec.combination.rule).combines and not keeps_outputs(spec)
+    if options.labels is not None and compares_parts:
         raise DataError(
             "--labels: they belong to whole items, and results are compared on the rows that the transforms make; "
             "omit them, and check the result with `ensemblectl evaluate`"
@@ -111,6 +122,20 @@ def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsem
     if scope is None or SearchPart.CASCADE not in scope.searched:
         read_manifest(file)  # a cascade that stays must have its thresholds
     return ensemble, scope
+
+
+def _prepare_items(spec: EnsembleSpec, config: RuntimeConfig, items: Arrays, folder: Path) -> dict[str, Any]:
+    """Write the items and all their rows, and return the fields of a request that compares whole results."""
+    split = write_items(spec, items, folder, max_bytes=_MAX_ITEM_BYTES, rows_per_item=_ALL_ROWS)
+    rows = run_split(split)
+    np.save(folder / "items.npy", rows.items)
+    total = len(next(iter(items.values())))
+    count = int(rows.items[-1]) + 1
+    is_truncated = sum(path.stat().st_size for path in folder.glob("rows-*.npy")) >= _MAX_ITEM_BYTES
+    if is_truncated:  # the last item may lack rows
+        count -= 1
+    note(f"comparing the whole results of {count:,} of {total:,} items")
+    return dict(prepare_request(config, rows.inputs, folder)) | {"items": split, "rows": count}
 
 
 def _split_into_rows(spec: EnsembleSpec, held_out: HeldOutSet, *, one_per_item: bool) -> HeldOutSet:
@@ -143,4 +168,5 @@ def _read_targets(spec: EnsembleSpec, held_out: HeldOutSet, request: Optimizatio
         return held_out.labels
     run_command(OPTIMIZE, request.model_copy(update={"preview": True}))
     preview = np.load(request.folder / "preview.npy")
-    return held_out.targets(spec, np.broadcast_to(np.fmax.reduce(preview), (request.rows, *preview.shape[1:])))
+    rows = len(next(iter(held_out.arrays.values())))
+    return held_out.targets(spec, np.broadcast_to(np.fmax.reduce(preview), (rows, *preview.shape[1:])))

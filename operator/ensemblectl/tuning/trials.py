@@ -20,6 +20,7 @@ from ensemble_runtime.backends.checks import check_outputs, classify_errors
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.calibration import TensorRange
 from ensemble_runtime.config.member import Engines
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import read_process_memory, trim_heap
 from ensemble_runtime.engines.guard import unwrap_engine
@@ -81,7 +82,8 @@ def run_trials(
         on_rows: Called with the index of a trial, and a number of rows that it has finished.
     """
     allowed = {(cell.member, cell.device) for cell in config.cells}
-    can_fork = config.combination.model is None  # the threads of a stacking model do not survive a fork
+    # The threads of a stacking model, or of a transform that combines, do not survive a fork.
+    can_fork = config.combination.model is None and rule_traits(config.combination.rule).combines
     waiting = dict(enumerate(trials))
     running: dict[MeasuringProcess, tuple[int, Device]] = {}
     results = {}

@@ -38,7 +38,7 @@ def _split_batches(chain: Chain, request: SplitRequest) -> Iterator[tuple[Tensor
     """Yield batches of rows, with the index of each row's item."""
     first_item = 0
     for batch in request.batches:
-        inputs = unpad_texts(_read_batch(batch), chain.signature.inputs)
+        inputs = read_items(batch, chain.signature.inputs)
         count = count_rows(inputs)
         try:
             if chain.is_batched:
@@ -58,10 +58,11 @@ def unpad_texts(tensors: Tensors, specs: Sequence[ItemSpec]) -> Tensors:
     return {**tensors, **unpadded}
 
 
-def _read_batch(batch: ItemBatch) -> Tensors:
+def read_items(batch: ItemBatch, specs: Sequence[ItemSpec]) -> Tensors:
+    """Return a batch as the first transform receives it."""
     arrays = {name: np.load(path, allow_pickle=False) for name, path in batch.arrays.items()}
     files = {name: np.fromfile(path, np.uint8)[np.newaxis] for name, path in batch.files.items()}
-    return arrays | files
+    return unpad_texts(arrays | files, specs)
 
 
 def _sample_rows(chain: Chain, item: Tensors, limit: int) -> Iterator[Tensors]:
