@@ -57,6 +57,76 @@ expected = predictor.predict_proba(rows, model="WeightedEnsemble_L3")
 expected.assign(label=predictor.predict(rows, model="WeightedEnsemble_L3")).to_csv("expected.csv")
 """
 
+_RUN_NOTEBOOK = """
+import pathlib, sys
+from jupyter_client.manager import start_new_kernel
+
+pathlib.Path("cleaning.py").write_text('''
+import inflection
+
+def is_premium(plans):
+    return plans.fillna("none").map(inflection.underscore) == "premium_plus"
+''')
+cells = [
+    f"seed = {sys.argv[1]}",
+    '''
+import numpy as np, pandas as pd
+from sklearn.ensemble import RandomForestClassifier
+from sklearn.preprocessing import StandardScaler
+import ensemblectl
+from cleaning import is_premium
+
+def make_rows(count, seed):
+    random = np.random.default_rng(seed)
+    plans = random.choice(np.array(["Basic", "PremiumPlus", None]), count)
+    rows = pd.DataFrame({"age": random.normal(40, 9, count).round(1), "plan": plans})
+    rows.loc[::7, "age"] = None
+    return rows, (rows.age > 40) + random.normal(size=count) > is_premium(rows.plan)
+
+train, has_left = make_rows(300, seed)
+''',
+    '''
+scaler = StandardScaler().fit(train[["age"]].fillna(40))
+features = lambda rows: np.column_stack([scaler.transform(rows[["age"]].fillna(40)), is_premium(rows.plan)])
+
+class Logistic:
+    def __init__(self, weights):
+        self.weights = weights
+
+    def __call__(self, inputs):
+        return 1 / (1 + np.exp(-inputs @ self.weights))
+
+logistic = Logistic(np.array([0.8, -1.1]))
+forest = RandomForestClassifier(10, random_state=0).fit(features(train), has_left)
+
+def blend(outputs, rows):
+    risk = 0.7 * outputs["forest"][:, 1] + 0.3 * outputs["logistic"]
+    return {"risk": risk, "label": np.where(risk > 0.5, "yes", "no")}
+''',
+    '''
+members = {"forest": (forest, features), "logistic": (logistic, features)}
+ensemblectl.save("churn", members, blend, data=train[:50], batched=True)
+''',
+    '''
+rows, _ = make_rows(40, 100)
+rows.to_csv("rows.csv", index=False)
+outputs = {"forest": forest.predict_proba(features(rows)), "logistic": logistic(features(rows))}
+pd.DataFrame(blend(outputs, rows)).to_csv("expected.csv", index=False)
+''',
+]
+manager, client = start_new_kernel()
+try:
+    for cell in cells:
+        reply = client.execute_interactive(cell, timeout=600)["content"]
+        assert reply["status"] == "ok", reply
+finally:
+    manager.shutdown_kernel()
+# The user changes into the saved folder, and leaves the module behind.
+pathlib.Path("cleaning.py").unlink()
+for path in pathlib.Path("churn").iterdir():
+    path.rename(path.name)
+"""
+
 
 @dataclass(frozen=True)
 class Project:
@@ -66,7 +136,8 @@ class Project:
     python: str
     requirements: tuple[str, ...]
     script: str
-    init_arguments: tuple[str, ...]
+    init_arguments: tuple[str, ...] = ()
+    """Without them, the script also writes ensemble.yaml."""
 
     @property
     def base_image(self) -> str:
@@ -85,6 +156,8 @@ class Project:
     def train(self, workspace: Workspace, seed: int) -> None:
         """Overwrite the model and ensemble.yaml."""
         run(workspace.ensemblectl.with_name("python"), "-c", self.script, seed, cwd=workspace.folder)
+        if not self.init_arguments:
+            return
         manifest = workspace.run("init", *self.init_arguments, "--name", "churn", "--allow-pickle").stdout
         (workspace.folder / "ensemble.yaml").write_text(manifest)
 
@@ -109,6 +182,8 @@ PIPELINE = Project(
 PREDICTOR = Project(
     "autogluon", "3.12", (REQUIREMENT,), _TRAIN_PREDICTOR, ("AutogluonModels/churn", "--model", "WeightedEnsemble_L3")
 )
+# Unlike the runtime image, it has Python 3.12, pandas 2 and the package `inflection`.
+NOTEBOOK = Project("sklearn", "3.12", ("ipykernel", "jupyter-client", "inflection", "pandas<3"), _RUN_NOTEBOOK)
 
 
 def provide_layers(project: Project) -> None:
@@ -123,4 +198,4 @@ def provide_layers(project: Project) -> None:
         options = ["--build-context", context, "--base-image", project.base_image]
         workspace.run("push", "ensemble.yaml", "s3://unused", *options)
         build = ["buildah", "build", "--isolation", "chroot", "--pull-never", "--layers"]
-        run(*build, "--tag", f"localhost/ensemble-runtime:layers-{project.extra}", context)
+        run(*build, "--tag", f"localhost/ensemble-runtime:layers-{project.extra}-{project.python}", context)

@@ -61,6 +61,7 @@ SLOW: Providers = {
     "perf-analyzer": third_party.provide_perf_analyzer,
     "autogluon-image": partial(built_images.provide_layers, built_images.PREDICTOR),
     "sklearn-image": partial(built_images.provide_layers, built_images.PIPELINE),
+    "notebook-image": partial(built_images.provide_layers, built_images.NOTEBOOK),
 }
 """For `make test-slow`."""
 

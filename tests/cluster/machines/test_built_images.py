@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from ensemblectl.push.images.needs import read_image_versions
-from support.built_images import PIPELINE, PREDICTOR, Project
+from support.built_images import NOTEBOOK, PIPELINE, PREDICTOR, Project
 from support.main_job import Workspace, run
 from support.stores import RunningStore, run_registry
 from support.testbed import images
@@ -92,6 +92,25 @@ def test_ensemble_is_pushed_retrained_and_rolled_back_under_load(
         second = read_release(ensemble.push(bucket, *options), workspace)
         assert read_spec(second)["placement"] == read_spec(first)["placement"]
         ensemble.update_and_roll_back(first, second, records)
+
+
+def test_ensemble_saved_in_a_jupyter_kernel_returns_the_results_of_the_notebook(
+    cluster: Cluster, room: str, bucket: RunningStore, repository: str, tmp_path: Path
+) -> None:
+    workspace = NOTEBOOK.install(tmp_path)
+    NOTEBOOK.train(workspace, seed=0)
+    records = json.loads(pd.read_csv(workspace.folder / "rows.csv").to_json(orient="records"))
+    expected = pd.read_csv(workspace.folder / "expected.csv")
+
+    def is_correct(predictions: Any) -> bool:
+        served = pd.DataFrame(predictions)
+        return served["label"].equals(expected["label"]) and np.allclose(served["risk"], expected["risk"], atol=1e-6)
+
+    options = ["--build-image", repository, "--builder", "buildah", "--base-image", NOTEBOOK.base_image]
+    with Pushed(cluster, room, "churn", workspace) as ensemble:
+        with pytest.raises(AssertionError, match=r"python 3\.12.*inflection.*pass --build-image"):
+            ensemble.push(bucket)
+        ensemble.deploy(Release(ensemble.push(bucket, *options), is_correct), records)
 
 
 def test_other_versions_keep_a_pushed_replica_unready_and_only_warn_otherwise(
