@@ -188,6 +188,7 @@ _MODEL_FIELDS = {
     "level",
     "rows_interact",
     "columns",
+    "returns",
     "categories",
     "detection",
     "dropout",
