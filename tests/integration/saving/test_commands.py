@@ -179,15 +179,16 @@ def test_suggested_request_works_and_the_log_can_be_evaluated(results, tmp_path)
         # The encoder rejects any other region than those of the training.
         assert requests.post(curl[2], data=curl[4], timeout=60).status_code == 200
         for row, record in enumerate(records):
-            body = {"id": f"r{row}", "instances": [record]}
-            (served,) = requests.post(curl[2], json=body, timeout=60).json()["predictions"]
+            response = requests.post(curl[2], json={"instances": [record]}, timeout=60)
+            (served,) = response.json()["predictions"]
             assert served["risk"] == pytest.approx(results.risk[row], rel=1e-5)
             assert served["verdict"] == results.verdict[row]
         error = invoke("predict", url, "--data", "new.csv", "--members", code=BAD_DATA).exception
         assert "not available" in str(error)
 
     labels = tmp_path / "labels.csv"
-    pd.DataFrame({"id": [f"r{row}" for row in range(20)], "label": HAS_LEFT[:20]}).to_csv(labels, index=False)
+    logged = pd.concat(map(pd.read_parquet, sorted((tmp_path / "log").glob("*.parquet"))))
+    pd.DataFrame({"id": logged["id"].tolist()[-20:], "label": HAS_LEFT[:20]}).to_csv(labels, index=False)
     report = read_report("evaluate", manifest, "--log", tmp_path / "log", "--labels", labels)
     assert report["ensemble"]["score"] == pytest.approx(np.mean(results.flag[:20] == HAS_LEFT[:20]))
 
