@@ -118,6 +118,7 @@ def test_xgboost_with_offsets(tmp_path):
     assert_same_results(served, np.mean([predict_claims(unseen, booster) for booster in boosters], axis=0))
 
 
+@pytest.mark.slow
 def test_three_quantile_models_become_an_interval(tmp_path):
     customers, _ = make_customers(400)
     features = customers[["tenure", "is_paperless"]].assign(plan=customers.plan.astype(PLANS))

@@ -53,6 +53,7 @@ class Breaths(nn.Module):
         return self.head(self.lstm(steps)[0]).squeeze(-1)
 
 
+@pytest.mark.slow
 def test_lstm_folds_in_data_parallel_with_a_median(tmp_path):
     from sklearn.preprocessing import RobustScaler
 
@@ -107,6 +108,7 @@ class Pyramid(nn.Module):
         return logits, logits.mean((2, 3))
 
 
+@pytest.mark.slow
 def test_masks_of_a_unet_and_a_pyramid_in_the_size_of_each_photo(tmp_path):
     unet = UNet()
     pyramid = Pyramid()
@@ -230,6 +232,7 @@ class Whales(nn.Module):
         return {"cosines": cosines, "embedding": embedding, "loss": None}
 
 
+@pytest.mark.slow
 def test_compiled_modules_with_gem_pooling_and_ranked_names(tmp_path):
     nets = {"first": Whales(), "second": Whales()}
     names = np.array([f"whale {index}" for index in range(7)])
@@ -287,6 +290,7 @@ def write_sounds(folder: Path, lengths: list[int]) -> list[dict[str, Path]]:
     return records
 
 
+@pytest.mark.slow
 def test_clips_of_a_recording_whose_rows_interact(tmp_path):
     nets = {"a": Birds(), "b": Birds()}
 
