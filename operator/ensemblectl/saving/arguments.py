@@ -21,7 +21,7 @@ from ensemblectl.saving.columns import assign_tensors, declare_columns, describe
 from ensemblectl.saving.definition import Definition, Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import Flat, is_table
-from ensemblectl.saving.tabular import list_category_columns
+from ensemblectl.saving.writers.tabular import list_category_columns
 
 _CATEGORIES_SUFFIX = "categories"
 """Ends the name of a tensor with short texts. Every row reserves the limit of each text, so they are kept apart."""

@@ -18,7 +18,7 @@ from ensemble_runtime.storage.cache import fetch
 from ensemblectl.manifest_layout import format_string, lay_out_columns
 from ensemblectl.saving.rules import RuleSetup
 from ensemblectl.saving.signature import Signature
-from ensemblectl.saving.stored import StoredMember
+from ensemblectl.saving.writers.stored import StoredMember
 
 HEADING = "# Written by ensemblectl.save. It runs your own code, which a cluster must allow.\n"
 

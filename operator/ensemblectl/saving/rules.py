@@ -19,7 +19,7 @@ from ensemblectl.saving.definition import Model
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.outputs import MemberOutputs, are_distributions
 from ensemblectl.saving.sample import encode_texts
-from ensemblectl.saving.tabular import is_classifier
+from ensemblectl.saving.writers.tabular import is_classifier
 
 
 @dataclass(frozen=True)

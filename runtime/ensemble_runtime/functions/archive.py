@@ -62,7 +62,7 @@ class MemberStandIn:
 
 def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> Callable[..., Any]:
     """Restore a pickled function that `functools.lru_cache` had wrapped."""
-    return functools.lru_cache(**parameters)(function)
+    return functools.lru_cache(parameters["maxsize"], parameters["typed"])(function)
 
 
 def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes, **further: str) -> None:

@@ -19,13 +19,13 @@ from ensemble_runtime.functions.member import concatenate, predict_rows
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
-from ensemblectl.saving import tabular
 from ensemblectl.saving.arguments import stretch_rows
 from ensemblectl.saving.definition import Kind
-from ensemblectl.saving.onnx_files import write_keras
 from ensemblectl.saving.pickling import pickle_objects
 from ensemblectl.saving.signature import Signature
-from ensemblectl.saving.stored import Example, StoredMember, Task, UnsuitableError
+from ensemblectl.saving.writers import tabular
+from ensemblectl.saving.writers.onnx_files import write_keras
+from ensemblectl.saving.writers.stored import Example, StoredMember, Task, UnsuitableError
 
 _NETWORK_EXAMPLES = 8
 _SHORT_LENGTH = 3
@@ -67,7 +67,7 @@ def store_member(signature: Signature, outputs: Sequence[TensorSpec], index: int
 
 def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
     if task.model.kind is Kind.TORCH:
-        from ensemblectl.saving import networks  # it imports torch
+        from ensemblectl.saving.writers import networks  # it imports torch
 
         return networks.list_writers(task)
     if task.model.kind is Kind.KERAS:

@@ -19,7 +19,7 @@ from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.functions.layout import Form
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.pickling import pickle_estimator
-from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
+from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
 
 _CATEGORY_USES = (FeatureUse.CODE, FeatureUse.ENCODED, FeatureUse.HASHED, FeatureUse.UNUSED)
 

@@ -12,7 +12,7 @@ from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.storage.external_data import list_model_files
 from ensemblectl.export.commands import EXPORT, ExportRequest
 from ensemblectl.host.client import run_runtime_command
-from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
+from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
 
 _NUMPY_TYPES = {"tensor(float)": "float32", "tensor(double)": "float64"}
 

@@ -21,8 +21,8 @@ from ensemble_runtime.functions.calls import pass_arguments
 from ensemble_runtime.functions.layout import Form, MemberLayout
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.structures import flatten_output, rebuild
-from ensemblectl.saving.onnx_files import check_onnx_file
-from ensemblectl.saving.stored import StoredMember, Task, UnsuitableError, check_outputs
+from ensemblectl.saving.writers.onnx_files import check_onnx_file
+from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
 
 
 class _Exportable(torch.nn.Module):  # type: ignore[misc]
