@@ -59,7 +59,7 @@ def save_photos(folder: Path) -> Saved:
     members = {name: (network, functions.flip_photo) for name, network in functions.load_networks().items()}
     sample = [{"photo": photo} for photo in photos]
     report = ensemblectl.save(folder / "photos", members, functions.blend_photo, data=sample, verify=False)
-    requests = Target("", {"Content-Type": "image/jpeg"}, photos[0].read_bytes(), [photos[1].read_bytes()])
+    requests = Target("", {"Content-Type": "image/jpeg"}, photos[0].read_bytes())
     return Saved(report.manifest, "/v1/models/photos:predict", requests, {})
 
 
