@@ -1,0 +1,90 @@
+"""The order of one allocation.
+
+Invariants:
+
+- A device is booked once. All bookings go through one `Snapshot`.
+- A replica keeps its devices unless a higher-priority ensemble with preemption enabled fits nowhere else. Even then it
+  is only nominated as a victim, and keeps them until its pods terminate.
+- A replica that lost devices and finds no others is stranded, and its remaining pods are kept.
+- A waiting ensemble reserves free devices, so that lower ranks cannot starve it, but only if it would fit once they
+  released theirs.
+- A move gets only devices that no waiting replica can use, and starts the new pods before it stops the old ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from ensemble_operator.controller.scheduler.allocation.consolidation import consolidate
+from ensemble_operator.controller.scheduler.allocation.moves import Mover, mark_replaceable
+from ensemble_operator.controller.scheduler.allocation.replicas import ReplicaPlacer
+from ensemble_operator.controller.scheduler.allocation.running import claim_held_devices, claim_released_shares
+from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
+from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Grant
+from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
+from ensemble_operator.controller.scheduler.ledger import Ledger
+from ensemble_operator.controller.scheduler.placement import Solve
+from ensemble_operator.controller.scheduler.request import DeviceRequest, rank_requests
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.node import Inventory
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """The allocation result for the cluster."""
+
+    grants: Mapping[str, Grant]
+    """Grant by ensemble key."""
+    left: Ledger
+    """Devices that are neither used nor reserved."""
+
+
+def allocate(
+    requests: Iterable[DeviceRequest], inventory: Inventory | Ledger, solve: Solve, busy: Iterable[Device] = ()
+) -> Allocation:
+    """Allocate devices. The result does not depend on the order of the requests.
+
+    Args:
+        requests: One per ensemble. Suspended and deleted ensembles are absent and hold nothing.
+        inventory: All devices, including those of the operator's pods, or a ledger of them, which is not modified.
+        busy: Devices of the operator's other pods, such as profiling or terminating ones.
+    """
+    capacity = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
+    busy = tuple(busy)
+    snapshot = Snapshot.create(capacity, solve, busy)
+    states = [EnsembleState(request) for request in rank_requests(requests)]
+    serving = [state for state in states if not state.request.plan_only]
+
+    # 1. Running replicas claim their devices, so that none counts as free.
+    for state in serving:
+        claim_held_devices(snapshot, state)
+
+    # 2. Each replica keeps its devices, gets others, or waits.
+    placer = ReplicaPlacer(snapshot, VictimSelector(snapshot, serving))
+    for state in serving:
+        for index in sorted(state.request.demand.indices, key=lambda i: (i not in state.held, i)):
+            placer.place(state, index)
+        claim_released_shares(snapshot, state.request)
+
+    # 3. Running replicas move to the devices that are left.
+    _move_replicas(Mover(snapshot, busy), serving)
+    mark_replaceable(snapshot, serving)
+
+    # 4. PlanOnly ensembles are planned on the rest.
+    for state in states:
+        if state.request.plan_only:
+            placer.plan_without_allocating(state)
+    return Allocation({state.request.key: state.to_grant() for state in states}, snapshot.free)
+
+
+def _move_replicas(mover: Mover, states: list[EnsembleState]) -> None:
+    """Make the moves that prevent an interruption, then those for a better plan, then those that empty a node."""
+    for state in states:
+        mover.surge(state)
+    for state in states:
+        if state.request.constraints.sharing:
+            mover.rebalance(state)
+        else:
+            mover.improve(state)
+    consolidate(mover, states)

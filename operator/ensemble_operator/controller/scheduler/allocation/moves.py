@@ -1,0 +1,165 @@
+"""Moves running replicas to the devices that are left. A replica keeps its old devices until the new pods serve."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+
+from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
+from ensemble_operator.controller.scheduler.allocation.state import MIN_GAIN, EnsembleState
+from ensemble_operator.controller.scheduler.ledger import Offer
+from ensemble_operator.controller.scheduler.placement import can_improve, restrict_to_gpus, warm_started
+from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlacement
+from ensemble_operator.controller.scheduler.sharing import get_share, has_outgrown, is_alone, place_share
+from ensemble_operator.inventory.builder import KARPENTER_POOL
+from ensemble_operator.inventory.constraints import is_draining
+from ensemble_operator.inventory.device import Device
+from ensemble_runtime.config import DeviceKind
+
+_NOT_SHARED = "a replica has its own devices: it is too large or too busy for a share, or no shareable GPU has capacity"
+_OVERLOADED = "a replica has outgrown its share or its devices and cannot move: add a GPU, and allow replanning"
+
+
+class Mover:
+    """Moves the replicas of one allocation."""
+
+    def __init__(self, snapshot: Snapshot, busy: Iterable[Device]) -> None:
+        """Take the devices of the operator's pods that belong to no replica."""
+        self.snapshot = snapshot
+        self.draining_nodes = frozenset(name for name, node in snapshot.capacity.nodes.items() if is_draining(node))
+        self.busy_nodes = {device.node for device in busy}
+        """The nodes with such a pod, or with a replica that is about to leave."""
+
+    def move(self, state: EnsembleState, index: int, placed: ReplicaPlacement) -> None:
+        """Start a replica on other devices, while it keeps its current ones."""
+        self.busy_nodes |= state.placed[index].nodes
+        self.snapshot.start(state.request, placed)
+        state.placed[index] = placed
+        state.kept.discard(index)
+
+    def surge(self, state: EnsembleState) -> None:
+        """Move replicas to free devices, within `max_surge`, if their node drains or an update would stop their pods.
+
+        An update with one spare device thus proceeds replica by replica: each takes the devices of the previous one.
+        """
+        request = state.request
+        in_place, surging = _split_changing_replicas(state)
+        draining = self._list_draining_replicas(state)
+        surging -= in_place | draining
+        updated = in_place - draining if request.moves.surge else set()
+        for index in (*sorted(draining), *sorted(updated)):
+            if len(surging) >= request.moves.max_surge:
+                return
+            placed = self._place_successor(state, index)
+            if placed is None:
+                return
+            if index in draining or placed.score >= state.placed[index].score / MIN_GAIN:
+                self.move(state, index, placed)
+                surging.add(index)
+
+    def _list_draining_replicas(self, state: EnsembleState) -> set[int]:
+        if not self.draining_nodes:
+            return set()
+        return {index for index, placed in state.placed.items() if placed.nodes & self.draining_nodes}
+
+    def _place_successor(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
+        """Return a replica's placement on free devices, with its present cells as far as they suit those."""
+        before = state.placed[index]
+        request = restrict_to_gpus(state.request, index)
+        request = replace(request, avoided_nodes=request.avoided_nodes | self.draining_nodes)
+        solve = warm_started(Replica(before.devices, before.running), self.snapshot.solve)
+        return self.snapshot.try_place(request, state.siblings - Counter(before.nodes), solve)
+
+    def improve(self, state: EnsembleState) -> None:
+        """Replan one replica on free devices if it gains enough."""
+        request = state.request
+        snapshot = self.snapshot
+        if not request.moves.replans or request.holdings.starting:
+            return
+        for index in sorted(state.kept & request.holdings.up_to_date):
+            placed = state.placed[index]
+            may_gain = request.moves.ratios_drifted or can_improve(snapshot.quota.limit(request), snapshot.free, placed)
+            if not may_gain:
+                continue
+            better = snapshot.try_place(restrict_to_gpus(request, index), state.siblings, scale_up=False)
+            if better is not None and better.score >= MIN_GAIN * placed.score:
+                self.move(state, index, better)
+                return
+
+    def rebalance(self, state: EnsembleState) -> None:
+        """Move one replica of an ensemble that shares GPUs, if it has outgrown its devices or could free a GPU."""
+        request = state.request
+        if request.demand.on_cpu:
+            return
+        if any(get_share(placed.devices) is None for placed in state.placed.values()):
+            state.sharing_note = _NOT_SHARED
+        is_settled = len(request.holdings.live_pods) <= sum(len(placed.devices) for placed in state.placed.values())
+        if request.holdings.starting or not is_settled:
+            return
+        for index in sorted(state.kept):
+            if (placed := state.placed[index]).running != request.holdings.replicas[index].running:
+                continue
+            outgrown = has_outgrown(request, self.snapshot.free, placed, self.snapshot.solve)
+            if request.moves.replans and (moved := self._find_move(state, index, outgrown=outgrown)) is not None:
+                self.move(state, index, moved)
+                return
+            if outgrown:
+                state.sharing_note = _OVERLOADED
+
+    def _find_move(self, state: EnsembleState, index: int, *, outgrown: bool) -> ReplicaPlacement | None:
+        """Return larger devices for a replica that has outgrown its own, or a share for one that is alone on a GPU."""
+        request = state.request
+        snapshot = self.snapshot
+        placed = state.placed[index]
+        siblings = state.siblings - Counter(placed.nodes)
+        _, shares = snapshot.free.shared_gpus.get(placed.devices[0].gpu_slot, (None, ()))
+        alone = is_alone(request, shares)
+        if not outgrown:
+            if request.demand.observed_rate is None or not alone:
+                return None
+            limited = snapshot.quota.limit(request)
+            return place_share(limited, snapshot.free, siblings, {}, snapshot.solve, join_only=bool(shares))
+        if (better := snapshot.try_place(restrict_to_gpus(request, index), siblings)) is None:
+            return None
+        gain = MIN_GAIN if alone else 1 / MIN_GAIN  # leaving neighbours behind is a gain in itself
+        return better if get_share(better.devices) or better.plan.rate >= gain * placed.plan.rate else None
+
+
+def _split_changing_replicas(state: EnsembleState) -> tuple[set[int], set[int]]:
+    """Return the ready replicas whose new plan needs their present devices, and those whose plan has others."""
+    in_place: set[int] = set()
+    surging: set[int] = set()
+    for index, digest, devices in state.request.holdings.ready_pods:
+        placed = state.placed.get(index)
+        if placed is not None and digest != placed.plan.digest:
+            overlaps = {(d.node, d.name) for d in devices} & {(d.node, d.name) for d in placed.devices}
+            (in_place if overlaps else surging).add(index)
+    return in_place, surging
+
+
+def mark_replaceable(snapshot: Snapshot, states: Iterable[EnsembleState]) -> None:
+    """Estimate which single replicas could be replaced elsewhere. `Mover.surge` decides it when the node drains."""
+    offer_counts: dict[int, Counter[Offer]] = {}
+    for state in states:
+        state.is_replaceable = _is_replaceable(snapshot, state, offer_counts)
+
+
+def _is_replaceable(snapshot: Snapshot, state: EnsembleState, offer_counts: dict[int, Counter[Offer]]) -> bool:
+    request = state.request
+    if request.demand.replicas != 1 or not state.placed or not request.moves.max_surge:
+        return False
+    ((index, placed),) = state.placed.items()
+    if any(KARPENTER_POOL in snapshot.free.nodes[node].labels for node in placed.nodes):
+        return False  # Karpenter never disrupts a node that a budget protects
+    gpu_only = request.demand.gpu_members.get(index, ())
+    constraints = snapshot.quota.limit(request).constraints
+    offers = snapshot.free.offers(constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis)
+    if id(offers) not in offer_counts:  # the ledger shares one mapping between equal requests
+        offer_counts[id(offers)] = Counter(offers.values())
+    others = offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
+    kinds = {kind for offer in others for kind, _ in offer}
+    return all(
+        any(k.type in m.profiles and (k.kind is DeviceKind.GPU or m.name not in gpu_only) for k in kinds)
+        for m in request.members
+    )

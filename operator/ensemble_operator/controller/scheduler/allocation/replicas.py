@@ -1,0 +1,140 @@
+"""Gives one replica its devices: those that it has, or else free ones, or else those of its victims."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.scheduler.allocation.running import plan_in_place, plan_surge
+from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
+from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
+from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
+from ensemble_operator.controller.scheduler.placement import restrict_to_gpus, warm_started
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
+from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
+from ensemble_runtime.errors import EnsembleError
+
+_NO_CPU_FALLBACK = "; it ran on GPUs, and falls back to CPU only if spec.devices.kinds includes CPU"
+_NOT_HELD = Replica((), {})
+
+
+class ReplicaPlacer:
+    """Places the replicas of one allocation."""
+
+    def __init__(self, snapshot: Snapshot, victims: VictimSelector) -> None:
+        self._snapshot = snapshot
+        self._victims = victims
+
+    def place(self, state: EnsembleState, index: int) -> None:
+        """Move a replica from `state.held` to `state.placed`, or record why it waits."""
+        request = state.request
+        held = state.held.pop(index, _NOT_HELD)
+        if index in request.holdings.rejected and self._leave_rejecting_node(state, index, held):
+            return
+        if held.devices and self._keep(state, index, held):
+            return
+        is_new = index not in request.holdings.replicas
+        if is_new and state.waiting is not None:
+            return  # if one new replica does not fit, neither does the next
+        self._snapshot.release(request, held.devices)
+        try:
+            self._start(state, index, self._place_on_free(state, index, held))
+        except EnsembleError as error:
+            self._preempt_or_wait(state, index, held, error)
+
+    def plan_without_allocating(self, state: EnsembleState) -> None:
+        """Plan a PlanOnly ensemble on the remaining devices."""
+        request = state.request
+        trial = self._snapshot.copy()
+        for index in sorted(request.demand.indices):
+            try:
+                placed = trial.place(request, state.siblings, {})
+            except EnsembleError as error:
+                state.waiting = _explain_waiting(trial, request, index, error)
+                return
+            state.placed[index] = placed
+            trial.claim(request, placed.devices)
+
+    def _keep(self, state: EnsembleState, index: int, held: Replica) -> bool:
+        """Keep a replica on its nodes, or start its successor beside it. Return False if it cannot stay."""
+        request = state.request
+        kept = plan_in_place(self._snapshot, state, index, held)
+        if kept is None:
+            return False
+        state.kept.add(index)
+        surged = plan_surge(self._snapshot, state, index, held, kept)
+        if surged is not None:
+            state.placed[index] = surged
+            self._snapshot.start(request, surged)
+            return True
+        needs_memory = index in request.holdings.starting or kept.running != held.running
+        self._snapshot.keep(request, held.devices, kept, needs_memory=needs_memory)
+        state.placed[index] = kept
+        self._victims.record_placement(request, kept)
+        return True
+
+    def _start(self, state: EnsembleState, index: int, placed: ReplicaPlacement) -> None:
+        state.placed[index] = placed
+        self._snapshot.start(state.request, placed)
+        self._victims.record_placement(state.request, placed)
+
+    def _leave_rejecting_node(self, state: EnsembleState, index: int, held: Replica) -> bool:
+        """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
+
+        Return False if there is no alternative. The replica then keeps waiting, since the node may still accept it.
+        """
+        request = restrict_to_gpus(state.request, index)
+        trial = self._snapshot.copy()
+        trial.release(request, held.devices)
+        for candidate in (request, replace(request, avoided_nodes=frozenset())):
+            try:
+                placed = trial.place(candidate, state.siblings, held.running)
+            except EnsembleError:
+                continue
+            is_failed_pool = any(trial.free.nodes[n].pool is not None for n in placed.nodes & request.avoided_nodes)
+            if placed.running != held.running and not is_failed_pool:
+                self._snapshot.release(request, held.devices)
+                self._start(state, index, placed)
+                return True
+        return False
+
+    def _place_on_free(self, state: EnsembleState, index: int, held: Replica) -> ReplicaPlacement:
+        """Return a placement on free devices, which are on an avoided node only if no others fit."""
+        request = restrict_to_gpus(state.request, index)
+        solve = warm_started(request.holdings.replaced.get(index), self._snapshot.solve)
+        try:
+            return self._snapshot.place(request, state.siblings, held.running, solve)
+        except EnsembleError:
+            if not request.avoided_nodes:
+                raise
+        anywhere = replace(request, avoided_nodes=frozenset())
+        return self._snapshot.place(anywhere, state.siblings, held.running, solve)
+
+    def _preempt_or_wait(self, state: EnsembleState, index: int, held: Replica, error: EnsembleError) -> None:
+        """Handle a replica that does not fit the free devices, for the reason `error`."""
+        request = state.request
+        anywhere = replace(restrict_to_gpus(request, index), avoided_nodes=frozenset())
+        preemption = self._victims.preempt(state, request, lambda trial: trial.try_place(anywhere, state.siblings))
+        if preemption is not None and not preemption.pods:
+            self._start(state, index, preemption.placed)
+            return
+        if preemption is not None:
+            state.nomination = Nomination(index, preemption.placed.plan, preemption.pods)
+            state.waiting = f"waiting for {len(preemption.pods)} preempted pod(s) to terminate"
+        elif state.nomination is None:
+            state.waiting = _explain_waiting(self._snapshot, request, index, state.oversized.get(index, error))
+
+        keeps_pods = index not in state.preempted and index not in state.oversized
+        if index in request.holdings.replicas and keeps_pods:
+            state.stranded[index] = request.holdings.replicas[index]
+            self._snapshot.claim(request, held.devices)
+        if state.nomination is None:
+            self._victims.reserve(state)
+
+
+def _explain_waiting(snapshot: Snapshot, request: DeviceRequest, index: int, error: EnsembleError) -> str:
+    request = snapshot.quota.limit(restrict_to_gpus(request, index))
+    text = explain_shortfall(request, snapshot.free, snapshot.capacity, error)
+    if index in request.demand.gpu_members and not request.demand.is_autoscaled:
+        text += _NO_CPU_FALLBACK
+    return "; ".join([text, *sorted(set(request.rank.preemption_failures.values()))])

@@ -1,0 +1,153 @@
+"""What is free during one allocation: devices, host resources and quota.
+
+They are booked together, and only here. No booking is temporary: to find out what would fit if a replica left, or if
+another were added, callers use a copy from `without` or `copy`, and drop it. A failed attempt thus has nothing to undo.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from ensemble_operator.controller.policy.gpu_sharing import GROWTH
+from ensemble_operator.controller.scheduler.allocation.state import Holder
+from ensemble_operator.controller.scheduler.ledger import Ledger
+from ensemble_operator.controller.scheduler.placement import Solve, compute_booked_bytes, doubling_sizes, place_replica
+from ensemble_operator.controller.scheduler.quota import QuotaLedger
+from ensemble_operator.controller.scheduler.request import DeviceRequest, ReplicaPlacement, RunningCells
+from ensemble_operator.controller.scheduler.sharing import can_sustain, place_share
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
+from ensemble_operator.inventory.device import Device
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The free resources of the cluster, and the planner that places replicas on them."""
+
+    capacity: Ledger
+    """All devices, with nothing allocated. It never changes."""
+    free: Ledger
+    solve: Solve
+    quota: QuotaLedger = field(default_factory=QuotaLedger)
+
+    @classmethod
+    def create(cls, capacity: Ledger, solve: Solve, busy: Iterable[Device]) -> Snapshot:
+        """Return a snapshot in which only the `busy` devices are taken."""
+        free = capacity.clone()
+        for node, (gpus, cores) in _count_by_node(free.claim(busy)).items():
+            if cores:  # GPUs in a pod with CPU devices need exclusive host cores
+                free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
+        return cls(capacity, free, solve)
+
+    def copy(self) -> Snapshot:
+        """Return an independent copy for a trial."""
+        return replace(self, free=self.free.clone(), quota=self.quota.clone())
+
+    def without(self, holders: Iterable[Holder]) -> Snapshot:
+        """Return a copy in which these replicas have released their devices."""
+        trial = self.copy()
+        for holder in holders:
+            trial.release(holder.state.request, holder.devices)
+        return trial
+
+    def claim(self, request: DeviceRequest, devices: Iterable[Device]) -> tuple[Device, ...]:
+        """Book those of a running replica's devices that are free, and return them."""
+        claimed = self.free.claim(devices)
+        self._book_overhead(request, claimed, 1)
+        return claimed
+
+    def release(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
+        """Release a replica's devices for the rest of the allocation."""
+        self.free.release(devices)
+        self._book_overhead(request, devices, -1)
+
+    def reserve(self, request: DeviceRequest, devices: list[Device]) -> None:
+        """Withhold free devices from other ensembles, without starting a pod on them."""
+        self.free.take(devices)
+        self.quota.charge(request, devices, 1, self.capacity.is_used_by)
+
+    def keep(
+        self, request: DeviceRequest, held: tuple[Device, ...], placed: ReplicaPlacement, *, needs_memory: bool
+    ) -> None:
+        """Exchange a replica's devices for those of its plan on the same nodes.
+
+        With `needs_memory`, also book the host memory of its pods, which do not exist yet or will be replaced.
+        """
+        self.release(request, held)
+        self._take(request, placed.devices)
+        if needs_memory:
+            self._book_host_memory(request, placed, 0)
+
+    def start(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
+        """Book everything that the new pods of a placement need."""
+        self._take(request, placed.devices)
+        self.free.add_pods(placed.nodes, request.host.overhead)
+        self._book_host_memory(request, placed, request.host.overhead[1])
+
+    def place(
+        self,
+        request: DeviceRequest,
+        siblings: Mapping[str, int],
+        running: RunningCells,
+        solve: Solve | None = None,
+        *,
+        scale_up: bool = True,
+    ) -> ReplicaPlacement:
+        """Call `place_replica` within the namespace's remaining quota. Nothing is booked.
+
+        A replica that may share a GPU gets a share if one fits, and otherwise as few devices as sustain its rate.
+
+        Raises:
+            EnsembleError: The replica does not fit.
+        """
+        request = self.quota.limit(request)
+        solve = solve or self.solve
+        if request.constraints.sharing:
+            if (placed := place_share(request, self.free, siblings, running, self.solve)) is not None:
+                return placed
+            for max_devices in doubling_sizes(request.demand.max_devices):
+                modest = request.with_max_devices(max_devices)
+                with suppress(EnsembleError):
+                    placed = place_replica(modest, self.free, siblings, running, solve, scale_up=scale_up)
+                    if can_sustain(request, placed, self.solve, GROWTH):
+                        return placed
+        return place_replica(request, self.free, siblings, running, solve, scale_up=scale_up)
+
+    def try_place(
+        self, request: DeviceRequest, siblings: Mapping[str, int], solve: Solve | None = None, *, scale_up: bool = True
+    ) -> ReplicaPlacement | None:
+        """Call `place` for a replica without running cells, and return None if it does not fit."""
+        try:
+            return self.place(request, siblings, {}, solve, scale_up=scale_up)
+        except EnsembleError:
+            return None
+
+    def _take(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
+        self.free.take(devices)
+        self._book_overhead(request, devices, 1)
+
+    def _book_overhead(self, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
+        """Book (`sign` 1) or release (-1) the quota of the devices, and the overhead of one pod on each node."""
+        for node, (gpus, cores) in _count_by_node(devices).items():
+            millis = request.host.pod_millis + request.host.compute_gpu_millis(gpus, cores)
+            self.free.book(node, sign * millis, sign * request.host.pod_bytes)
+        self.quota.charge(request, devices, sign, self.capacity.is_used_by)
+
+    def _book_host_memory(self, request: DeviceRequest, placed: ReplicaPlacement, overhead: int) -> None:
+        """Book the memory of a placement's pods beyond `overhead`, their fixed share and the pods that they replace."""
+        for node, needed in request.host.compute_memory(placed).items():
+            booked = overhead + compute_booked_bytes(request, node, placed.devices)
+            replaced = self.free.get_replaced_bytes(node, placed.devices)
+            self.free.book(node, 0, max(0, needed - booked - replaced))
+
+
+def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
+    """Return the number of GPUs and of CPU devices on each node."""
+    found: dict[str, tuple[int, int]] = {}
+    for device in devices:
+        gpus, cores = found.get(device.node, (0, 0))
+        found[device.node] = (gpus, cores + 1) if device.kind is DeviceKind.CPU else (gpus + 1, cores)
+    return found

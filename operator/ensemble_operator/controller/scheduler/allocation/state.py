@@ -1,0 +1,101 @@
+"""The working state of one ensemble during an allocation, and its result."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.scheduler.placement import HostMemoryError
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.planner import Plan
+
+MIN_GAIN = 1.1
+"""Minimum improvement factor for moving a running replica, since its pods must restart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """The allocation result for one ensemble."""
+
+    plans: Mapping[int, Plan]
+    """Plan by replica index. Waiting replicas are absent."""
+    waiting: str | None = None
+    """The reason why replicas are waiting."""
+    preempted_by: str | None = None
+    """The ensemble that preempted this one."""
+    stranded: Mapping[int, Replica] = field(default_factory=dict)
+    """Waiting replicas that lost devices, e.g. with a node, and their previous devices."""
+    replaceable: bool = False
+    """Whether the ensemble has a single replica, and another node has a spare device for it."""
+    nomination: Nomination | None = None
+    sharing_note: str | None = None
+    """See `Decision.sharing_note`."""
+
+
+@dataclass(eq=False)
+class EnsembleState:
+    """One ensemble's replicas. Each is in `held` until its turn, and then in `placed` if it has got devices."""
+
+    request: DeviceRequest
+    held: dict[int, Replica] = field(default_factory=dict)
+    placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
+    kept: set[int] = field(default_factory=set)
+    """Replicas that stay on their current devices."""
+    preempted: set[int] = field(default_factory=set)
+    """Replicas that lost devices to other ensembles."""
+    stranded: dict[int, Replica] = field(default_factory=dict)
+    waiting: str | None = None
+    preempted_by: str | None = None
+    nomination: Nomination | None = None
+    sharing_note: str | None = None
+    is_replaceable: bool = False
+    oversized: dict[int, HostMemoryError] = field(default_factory=dict)
+    """Unscheduled replicas whose nodes lack the host memory. Their pods are deleted instead of left pending."""
+
+    @property
+    def siblings(self) -> Counter[str]:
+        """The number of replicas on each node."""
+        counts: Counter[str] = Counter()
+        for replica in self.held.values():
+            counts.update({device.node for device in replica.devices})
+        for placed in self.placed.values():
+            counts.update(placed.nodes)
+        return counts
+
+    def is_intact(self, index: int, held: Replica) -> bool:
+        """Return whether a replica was planned for the current spec, and still has all its devices."""
+        holdings = self.request.holdings
+        return index in holdings.up_to_date and len(held.devices) == len(holdings.replicas[index].devices)
+
+    def to_grant(self) -> Grant:
+        """Return the result."""
+        return Grant(
+            plans={index: self.placed[index].plan for index in sorted(self.placed)},
+            waiting=self.waiting,
+            preempted_by=self.preempted_by,
+            stranded=self.stranded,
+            replaceable=self.is_replaceable,
+            nomination=self.nomination,
+            sharing_note=self.sharing_note,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A replica that is held or placed."""
+
+    state: EnsembleState
+    index: int
+
+    @property
+    def devices(self) -> tuple[Device, ...]:
+        """Its devices."""
+        return (self.state.held.get(self.index) or self.state.placed[self.index]).devices
+
+    def list_live_pods(self) -> list[tuple[str, str]]:
+        """Return the name and UID of the pods on its devices that are not terminating."""
+        pods = self.state.request.holdings.live_pods
+        return sorted({pods[d.node, d.name] for d in self.devices if (d.node, d.name) in pods})
