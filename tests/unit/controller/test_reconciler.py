@@ -214,7 +214,7 @@ def test_deadline_that_passes_during_a_cycle_starts_another(monkeypatch):
     async def scenario():
         reconciler = await started(Cluster(ensemble(), node(), profile()))
         await reconciler.cycle()
-        reconciler._states["digits"].due = time.monotonic()
+        reconciler._memory.ensembles["digits"].due = time.monotonic()
         await asyncio.wait_for(reconciler._wait_for_work(math.inf), 60)
         await reconciler.cycle()
         with pytest.raises(TimeoutError):

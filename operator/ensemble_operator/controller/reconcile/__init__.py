@@ -1,0 +1,1 @@
+"""The steps of one reconcile cycle. `cycle` has their order and their invariants."""

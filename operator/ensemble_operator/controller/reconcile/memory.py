@@ -1,0 +1,67 @@
+"""What the operator remembers between cycles. None of it is needed to recover after a restart."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.rollout.diff import ObservedObjects
+from ensemble_operator.controller.rollout.history import RejectedPod
+from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.scheduler.rejections import NodeRejections
+from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
+
+
+@dataclass(frozen=True, slots=True)
+class EnsembleSnapshot:
+    """All inputs for reconciling one ensemble. An unchanged snapshot needs no further work."""
+
+    record: EnsembleRecord
+    decision: Decision
+    existing: ObservedObjects
+    observed: RuntimeStats
+    contested: str | None
+    """Names a second operator that would manage the ensemble."""
+    scaling: ScalingReport
+
+
+@dataclass(slots=True)
+class EnsembleProgress:
+    """How far one ensemble is reconciled, and what its pods have reported."""
+
+    snapshot: EnsembleSnapshot | None = None
+    """The latest snapshot."""
+    reconciled: EnsembleSnapshot | None = None
+    """The snapshot that needs no further work before `due`."""
+    reconciled_at: float = 0.0
+    due: float = math.inf
+    """The monotonic time of the next progress deadline or retry."""
+    stuck_pods: frozenset[str] = frozenset()
+    """The UIDs of the pods that are still terminating after their deadline."""
+    updating_pods: list[tuple[ManagedPod, float]] = field(default_factory=list)
+    """The pods that an in-place update waits for, each with the progress deadline."""
+    rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
+    """See `ObservedObjects.rejected_pods`."""
+    stats: RuntimeStats = field(default_factory=RuntimeStats)
+
+
+@dataclass(slots=True)
+class Memory:
+    """The results of earlier cycles and of polling. The pollers replace their part at any time, also during a cycle."""
+
+    rejections: NodeRejections
+    ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
+    """By UID."""
+    scaling: Mapping[str, ScalingReport] = field(default_factory=dict)
+    """The autoscaler's reports, by ensemble UID."""
+    reports: Mapping[str, PodReport] = field(default_factory=dict)
+    """The reports of the pods that in-place updates wait for, by UID."""
+
+    def retain(self, uids: set[str]) -> None:
+        """Drop the entries of all other ensembles."""
+        for uid in self.ensembles.keys() - uids:
+            del self.ensembles[uid]

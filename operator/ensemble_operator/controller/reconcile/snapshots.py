@@ -1,0 +1,97 @@
+"""Joins the scheduler's decisions with the objects that exist when they arrive."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from ensemble_operator.controller.decision import ClusterState, Decision, ObjectKey
+from ensemble_operator.controller.kube import resources
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.records import ChildRecord, ManagedPod, SpecRevisionRecord
+from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, REVISIONS, TEMPLATES
+from ensemble_operator.controller.reconcile.context import Context
+from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
+from ensemble_operator.controller.rollout.diff import ChildKey, ObservedObjects
+from ensemble_operator.controller.status.conditions import ScalingReport
+from ensemble_operator.manifests import labels
+
+OWNED_RESOURCES = (CONFIG_MAPS, resources.SERVICES, resources.BUDGETS, resources.POLICIES, TEMPLATES)
+"""The child resources other than pods, which are checked for drift."""
+_NO_SCALING = ScalingReport()
+
+
+def take_snapshots(
+    context: Context,
+    memory: Memory,
+    state: ClusterState,
+    decisions: Mapping[ObjectKey, Decision],
+    contested: str | None,
+) -> list[EnsembleSnapshot]:
+    """Return one snapshot per ensemble, sorted by name. Those edited since `state` wait for the next cycle."""
+    pods = _group_serving_pods(context.cache, state)
+    children, edited = _group_children(context)
+    victims = _list_victims(decisions.values())
+    history: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
+    for _, spec_revision in sorted(context.cache.all(REVISIONS).items()):
+        history[spec_revision.owner].append(spec_revision)
+
+    snapshots = []
+    for key, record in sorted(context.cache.all(ENSEMBLES).items()):
+        decision = decisions.get(key)
+        if decision is None or record != state.ensembles.get(key) or record.deleting:
+            continue
+        if key in victims:  # a budget that waits for a drain must not block a preemption
+            decision = replace(decision, placement=replace(decision.placement, replaceable=False))
+        uid = record.uid
+        progress = memory.ensembles[uid]
+        own_pods = pods[record.namespace, uid]
+        existing = ObservedObjects(
+            pods=own_pods,
+            children=children[uid],
+            edited=frozenset(edited[uid]),
+            spec_revisions=tuple(history[uid]),
+            reports={name: memory.reports[pod.uid] for name, pod in own_pods.items() if pod.uid in memory.reports},
+            rejected_pods=progress.rejected_pods,
+            decisions=progress.stats.decisions,
+        )
+        scaling = memory.scaling.get(uid, _NO_SCALING)
+        snapshots.append(EnsembleSnapshot(record, decision, existing, progress.stats, contested, scaling))
+    return snapshots
+
+
+def _group_serving_pods(cache: ObjectCache, state: ClusterState) -> dict[tuple[str, str], dict[str, ManagedPod]]:
+    """Return the serving pods by namespace and ensemble UID, and then by name."""
+    # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
+    terminating = {key: pod.own for key, pod in state.pods.items() if pod.own is not None and pod.own.deleting}
+    pods: dict[tuple[str, str], dict[str, ManagedPod]] = defaultdict(dict)
+    for (namespace, name), pod in (terminating | cache.list_managed_pods()).items():
+        if pod.labels.get(labels.COMPONENT) == labels.SERVING and pod.owner:
+            pods[namespace, pod.owner][name] = pod
+    return pods
+
+
+def _group_children(context: Context) -> tuple[dict[str, dict[ChildKey, ChildRecord]], dict[str, set[ChildKey]]]:
+    """Return, by ensemble UID, the children other than pods, and those of them that were edited."""
+    children: dict[str, dict[ChildKey, ChildRecord]] = defaultdict(dict)
+    edited: dict[str, set[ChildKey]] = defaultdict(set)
+    for resource in OWNED_RESOURCES:
+        for (namespace, name), child in context.cache.all(resource).items():
+            if child.owner is None or child.component != labels.SERVING:
+                continue
+            children[child.owner][resource, name] = child
+            if context.writer.is_edited((resource, namespace, name), child):
+                edited[child.owner].add((resource, name))
+    return children, edited
+
+
+def _list_victims(decisions: Iterable[Decision]) -> set[ObjectKey]:
+    """Return the ensembles with a pod that is nominated for preemption."""
+    victims = set()
+    for decision in decisions:
+        nomination = decision.shortage.nomination
+        for victim in nomination.victims if nomination else ():
+            namespace, _, name = victim.ensemble.partition("/")
+            victims.add((namespace, name))
+    return victims
