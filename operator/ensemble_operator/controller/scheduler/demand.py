@@ -187,6 +187,7 @@ def build_request(
     replicas = ReplicaDemand(
         max_devices=get_device_limit(spec, problem, max_devices),
         indices=demand.replica_indices,
+        min_replicas=None if spec.autoscaling is None else spec.autoscaling.min_replicas,
         gpu_members=_gpu_only_members(demand) if spec.devices.kinds is None else {},
         observed_rate=demand.observed_rate and demand.observed_rate * rows_per_item,
         gpu_processes=len(problem.members) if has_process_per_member else 1,

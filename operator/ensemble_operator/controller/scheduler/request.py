@@ -86,6 +86,8 @@ class ReplicaDemand:
     max_devices: int
     """Maximum number of devices per replica."""
     indices: frozenset[int] = frozenset({0})
+    min_replicas: int | None = None
+    """With autoscaling, the number beyond which replicas are growth."""
     min_devices: int = 1
     """Minimum devices of a new replica. Autoscaled replicas get equal traffic, so a smaller one would be overloaded."""
     is_autoscaled: bool = False

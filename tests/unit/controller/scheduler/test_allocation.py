@@ -537,3 +537,13 @@ def _small(name: str) -> Device:
 
 def _on(type_: str, gib: float) -> PlanMember:
     return PlanMember("m0", {type_: Profile("m0", type_, "FP32", (Point(1, 0.1, int(gib * GIB)),))})
+
+
+def test_spec_priority_does_not_put_growth_before_the_only_replica_of_another_tenant() -> None:
+    requests = [
+        make_request("x/high", 30, replicas=3, min_replicas=1, tenant="x", priority=9, created="1"),
+        make_request("x/low", 30, tenant="x", created="2"),
+        make_request("y/other", 30, tenant="y", created="3"),
+    ]
+    grants = allocate(requests, cluster(node("a", 3)), solve).grants
+    assert [len(grants[request.key].plans) for request in requests] == [2, 0, 1]

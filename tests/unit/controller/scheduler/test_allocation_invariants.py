@@ -130,12 +130,14 @@ def test_allocation_is_sound_and_order_independent(
 @settings(max_examples=30, deadline=None)
 @given(NODES, REQUESTS)
 def test_lower_ranks_do_not_affect_higher_ones(inventory: Inventory, requests: list[DeviceRequest]) -> None:
-    """A waiting ensemble would not fit either if only the higher ranks existed."""
-    found = allocate(requests, inventory, solve)
+    """A lower priority affects no replica of an ensemble, and a lower rank of its own priority not the first."""
+    found = digests(allocate(requests, inventory, solve))
     ranked = rank_requests(requests)
     for position, request in enumerate(ranked):
-        alone = allocate(ranked[: position + 1], inventory, solve)
-        assert digests(alone)[request.key].keys() == digests(found)[request.key].keys()
+        peers = [other for other in ranked if other.rank.priority >= request.rank.priority]
+        assert digests(allocate(peers, inventory, solve))[request.key].keys() == found[request.key].keys()
+        alone = digests(allocate(ranked[: position + 1], inventory, solve))
+        assert (0 in alone[request.key]) == (0 in found[request.key])
 
 
 @pytest.mark.lengthy

@@ -22,6 +22,7 @@ from ensemble_operator.controller.scheduler.allocation.replicas import ReplicaPl
 from ensemble_operator.controller.scheduler.allocation.running import claim_held_devices, claim_released_shares
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Grant
+from ensemble_operator.controller.scheduler.allocation.turns import list_turns
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve
@@ -59,13 +60,14 @@ def allocate(
     # 1. Running replicas claim their devices, so that none counts as free.
     for state in serving:
         claim_held_devices(snapshot, state)
+        state.assign_tiers()
 
-    # 2. Each replica keeps its devices, gets others, or waits.
+    # 2. In its turn, each replica keeps its devices, gets others, or waits.
     placer = ReplicaPlacer(snapshot, VictimSelector(snapshot, serving))
-    for state in serving:
-        for index in sorted(state.request.demand.indices, key=lambda i: (i not in state.held, i)):
-            placer.place(state, index)
-        claim_released_shares(snapshot, state.request)
+    for turn in list_turns(serving):
+        for index in turn.indices:
+            placer.place(turn.state, index)
+        claim_released_shares(snapshot, turn.state.request)
 
     # 3. Running replicas move to the devices that are left.
     _move_replicas(Mover(snapshot, busy), serving)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import IntEnum, auto
 
 from ensemble_operator.controller.decision import Nomination
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
@@ -14,6 +15,16 @@ from ensemble_operator.planner import Plan
 
 MIN_GAIN = 1.1
 """Minimum improvement factor for moving a running replica, since its pods must restart."""
+
+
+class Tier(IntEnum):
+    """How much an ensemble needs a replica. Lower tiers get devices first, and lose them last."""
+
+    FIRST = auto()
+    """Without it, the ensemble is down."""
+    MINIMUM = auto()
+    """It is within `spec.replicas` or, with autoscaling, within `minReplicas`."""
+    GROWTH = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +53,8 @@ class EnsembleState:
     request: DeviceRequest
     held: dict[int, Replica] = field(default_factory=dict)
     placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
+    tiers: dict[int, Tier] = field(default_factory=dict)
+    """The tier of each desired replica, in the order in which they are placed."""
     kept: set[int] = field(default_factory=set)
     """Replicas that stay on their current devices."""
     preempted: set[int] = field(default_factory=set)
@@ -69,6 +82,22 @@ class EnsembleState:
         """Return whether a replica was planned for the current spec, and still has all its devices."""
         holdings = self.request.holdings
         return index in holdings.up_to_date and len(held.devices) == len(holdings.replicas[index].devices)
+
+    def assign_tiers(self) -> None:
+        """Give the lowest tiers to the replicas that serve, and then to those that hold devices."""
+        demand = self.request.demand
+        ready = {index for index, _, _ in self.request.holdings.ready_pods}
+
+        def rank_replica(index: int) -> tuple[bool, bool, bool, int]:
+            has_devices = index in self.held and bool(self.held[index].devices)
+            return not has_devices, index not in ready, index not in self.held, index
+
+        minimum = demand.replicas if demand.min_replicas is None else demand.min_replicas
+        for position, index in enumerate(sorted(demand.indices, key=rank_replica)):
+            if position == 0:
+                self.tiers[index] = Tier.FIRST
+            else:
+                self.tiers[index] = Tier.MINIMUM if position < minimum else Tier.GROWTH
 
     def to_grant(self) -> Grant:
         """Return the result."""

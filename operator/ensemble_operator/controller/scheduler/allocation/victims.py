@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from ensemble_operator.controller.decision import Victim
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder
+from ensemble_operator.controller.scheduler.allocation.turns import sort_victims
 from ensemble_operator.controller.scheduler.ledger import device_class
 from ensemble_operator.controller.scheduler.placement import doubling_sizes
 from ensemble_operator.controller.scheduler.request import ALL_VICTIMS, DeviceRequest, ReplicaPlacement
@@ -90,7 +91,7 @@ class VictimSelector:
         return self._states[self._states.index(state) + 1 :]
 
     def _list_candidates(self, state: EnsembleState, request: DeviceRequest) -> list[Holder]:
-        """Return the replicas that may be preempted: those without pods, the gated, then the lowest and youngest."""
+        """Return the replicas that may be preempted: those without pods, the gated, and then the outranked."""
         failures = request.rank.preemption_failures
         if ALL_VICTIMS in failures:
             return []
@@ -114,6 +115,7 @@ class VictimSelector:
         return holders
 
     def _list_outranked(self, state: EnsembleState, request: DeviceRequest) -> list[Holder]:
+        """Return the replicas of lower priorities: the lowest first, and within one the surplus, then the youngest."""
         if not request.rank.preempts:
             return []
         holders = []
@@ -121,8 +123,9 @@ class VictimSelector:
             if not request.rank.can_preempt(other.request.rank):
                 continue
             listed_as_gated = frozenset() if request.rank.is_queued else other.request.holdings.gated
-            holders += [Holder(other, index) for index in sorted(other.held.keys() - listed_as_gated, reverse=True)]
-        return holders
+            indices = [index for index in other.tiers if index in other.held and index not in listed_as_gated]
+            holders += [Holder(other, index) for index in reversed(indices)]
+        return sort_victims(holders)
 
     def _select_victims(
         self, candidates: list[Holder], attempt: Attempt

@@ -1,0 +1,171 @@
+"""kube-scheduler, the kubelets and the containers of a simulated fleet."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from datetime import datetime
+
+from ensemble_operator.inventory.node import parse_quantity
+from ensemble_operator.manifests import labels
+from ensemble_runtime.util.termination_message import pack
+from support.fleet.hardware import BATCH_SIZE, GPU, Machine, Model
+from support.sample_objects import Body
+from support.simulated_cluster import ApiServer, get_image, get_key, is_available, is_live
+
+START_SECONDS = 10.0
+"""The time for a container to become ready, to fail, or to profile."""
+RESTART_SECONDS = 10.0
+CRASHING_IMAGE = "crashes-with-69"
+"""A serving container with this image reports a device failure on every node."""
+_DEVICE_UNAVAILABLE, _OUT_OF_MEMORY = 69, 70
+_TERMINATION_SECONDS = 5.0
+
+
+@dataclass
+class Container:
+    """A pod on a machine."""
+
+    machine: Machine
+    gpus: list[int]
+    millis: int
+    due: float
+    """When its state next changes."""
+    failures: int = 0
+
+
+def is_profiler(pod: Body) -> bool:
+    return pod["metadata"].get("labels", {}).get(labels.COMPONENT) == labels.PROFILER
+
+
+def is_serving_pod(pod: Body) -> bool:
+    return pod["metadata"].get("labels", {}).get(labels.COMPONENT) == labels.SERVING
+
+
+def _get_requests(pod: Body) -> tuple[int, int]:
+    """Return the GPUs and the millicores of a pod."""
+    requests = pod["spec"]["containers"][0]["resources"]["requests"]
+    return int(requests.get(GPU, 0)), parse_quantity(requests.get("cpu", 0), per=1000)
+
+
+def _selects(pod: Body, machine: Machine) -> bool:
+    if not pod["spec"].get("nodeSelector", {}).items() <= machine.labels.items():
+        return False
+    affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
+    terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", ())
+    return all(machine.name in rule["values"] for term in terms for rule in term.get("matchFields", ()))
+
+
+class Nodes:
+    """Binds pods to machines, and runs them."""
+
+    def __init__(self, api: ApiServer) -> None:
+        self._api = api
+        self.machines: dict[str, Machine] = {}
+        self.models: dict[str, Model] = {}
+        """By digest."""
+        self.containers: dict[str, Container] = {}
+        """By pod UID."""
+
+    def list_free_gpus(self, machine: Machine) -> list[int]:
+        used = {gpu for container in self._list_containers(machine) for gpu in container.gpus}
+        return [gpu for gpu in range(machine.gpus) if gpu not in used]
+
+    def remove_pod(self, pod: Body) -> None:
+        self._api.remove(get_key(pod))
+        self.containers.pop(pod["metadata"]["uid"], None)
+
+    def step(self) -> None:
+        """Advance every pod to the present time."""
+        pods = self._api.list_objects("Pod")
+        for uid in self.containers.keys() - {pod["metadata"]["uid"] for pod in pods}:
+            del self.containers[uid]
+        for pod in pods:
+            container = self.containers.get(pod["metadata"]["uid"])
+            if not is_live(pod):
+                self._terminate(pod, container)
+            elif "nodeName" not in pod["spec"]:
+                self.schedule(pod)
+            elif container is not None and container.due <= self._api.seconds:
+                self._run(pod, container)
+
+    def schedule(self, pod: Body) -> None:
+        """Bind a pod to the first machine that has its resources, or else mark it as unschedulable."""
+        gpus, millis = _get_requests(pod)
+        for machine in self.machines.values():
+            free_gpus = self.list_free_gpus(machine)
+            free_millis = 1000 * machine.cores - sum(container.millis for container in self._list_containers(machine))
+            if _selects(pod, machine) and not machine.is_cordoned and gpus <= len(free_gpus) and millis <= free_millis:
+                self._bind(pod, Container(machine, free_gpus[:gpus], millis, self._api.seconds + START_SECONDS))
+                return
+        unschedulable = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+        self._api.update(pod, {"status": {"phase": "Pending", "conditions": [unschedulable]}})
+
+    def _list_containers(self, machine: Machine) -> list[Container]:
+        return [container for container in self.containers.values() if container.machine is machine]
+
+    def _bind(self, pod: Body, container: Container) -> None:
+        uid = pod["metadata"]["uid"]
+        self.containers[uid] = container
+        status = {"phase": "Running", "podIP": uid, "conditions": []}
+        self._api.update(pod, {"spec": {"nodeName": container.machine.name}, "status": status})
+
+    def _terminate(self, pod: Body, container: Container | None) -> None:
+        age = self._api.now - datetime.fromisoformat(pod["metadata"]["deletionTimestamp"])
+        if container is None or age.total_seconds() >= _TERMINATION_SECONDS:
+            self.remove_pod(pod)
+
+    def _run(self, pod: Body, container: Container) -> None:
+        has_broken_gpu = container.machine.is_broken and bool(container.gpus)
+        if is_profiler(pod):
+            self._profile(pod, container, has_broken_gpu=has_broken_gpu)
+        elif not is_serving_pod(pod):
+            return
+        elif has_broken_gpu or CRASHING_IMAGE in get_image(pod):
+            self._crash(pod, container)
+        elif not is_available(pod):
+            running = {"name": "runtime", "started": True, "restartCount": container.failures, "state": {"running": {}}}
+            self._api.update(
+                pod, {"status": {"conditions": [self._build_ready("True")], "containerStatuses": [running]}}
+            )
+
+    def _build_ready(self, status: str) -> Body:
+        return {"type": "Ready", "status": status, "lastTransitionTime": self._api.now.isoformat()}
+
+    def _crash(self, pod: Body, container: Container) -> None:
+        waiting = {
+            "name": "runtime",
+            "restartCount": container.failures,
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+            "lastState": {"terminated": {"exitCode": _DEVICE_UNAVAILABLE, "message": "CUDA cannot be initialized"}},
+        }
+        status: Body = {"containerStatuses": [waiting]}
+        if is_available(pod):
+            status["conditions"] = [self._build_ready("False")]
+        self._api.update(pod, {"status": status})
+        container.due = self._api.seconds + min(300.0, RESTART_SECONDS * 2**container.failures)
+        container.failures += 1
+
+    def _profile(self, pod: Body, container: Container, *, has_broken_gpu: bool) -> None:
+        config_map = self._api.objects["ConfigMap", *get_key(pod)[1:]]
+        request = json.loads(config_map["data"]["request.json"])
+        model = self.models[request["members"][0]["model"]["sha256"]]
+        gpu = container.machine.gpu if container.gpus else None
+        if has_broken_gpu:
+            ended = {"exitCode": _DEVICE_UNAVAILABLE, "message": "CUDA cannot be initialized"}
+        elif gpu is not None and model.memory_mib > gpu.memory_mib:
+            ended = {"exitCode": _OUT_OF_MEMORY, "message": "out of memory"}
+        else:
+            record = {
+                "digest": model.digest,
+                "deviceType": request["devices"][0]["type"],
+                "precision": "FP32",
+                "batchSize": BATCH_SIZE,
+                "seconds": BATCH_SIZE / (gpu.rate if gpu else container.machine.core_rate),
+                "memoryBytes": model.memory_mib * 2**20,
+            }
+            ended = {"exitCode": 0, "message": pack([record])}
+        phase = "Failed" if ended["exitCode"] else "Succeeded"
+        exited = {"name": "runtime", "state": {"terminated": ended}}
+        self._api.update(pod, {"status": {"phase": phase, "containerStatuses": [exited]}})
+        del self.containers[pod["metadata"]["uid"]]
