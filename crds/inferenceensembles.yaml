@@ -3320,6 +3320,25 @@ spec:
                 - container
                 - exitCode
                 - message
+              avoidedNodes:
+                description: Nodes that the ensemble uses only if no other has capacity.
+                maxItems: 16
+                type: array
+                items:
+                  description: A node on which a pod of the ensemble did not work.
+                  type: object
+                  properties:
+                    node:
+                      description: Name of the node.
+                      maxLength: 1024
+                      type: string
+                    reason:
+                      description: DeviceFailure.
+                      maxLength: 1024
+                      type: string
+                  required:
+                  - node
+                  - reason
               preemptedBy:
                 description: NAMESPACE/NAME of the ensemble that preempted this one.
                 maxLength: 1024

@@ -34,6 +34,7 @@ REMEDIES: Mapping[str, str] = {
     "CrashLoopBackOff": _LOG,
     "Error": _LOG,
     "OOMKilled": "allow smaller batch sizes, or request more memory in spec.placement.resources",
+    "DeviceFailure": "check the node's GPUs and driver, and cordon it if it is broken",
     "StuckTerminating": "check its finalizers and its node, or free another device for the replica",
     "AnotherOperator": "uninstall one of the two releases, or let them watch different namespaces",
     "HpaConflict": "delete the HorizontalPodAutoscaler, or remove spec.autoscaling",

@@ -13,6 +13,7 @@ from ensemble_runtime.config.analysis import Verdict
 
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
+MAX_AVOIDED_NODES = 16
 MAX_ENGINES = 16
 MAX_IMAGES = 8
 MAX_SCALING_DECISIONS = 5
@@ -46,6 +47,14 @@ class ConditionType(StrEnum):
     """The ensemble serves, and further replicas wait for devices. Present only while True."""
     SCALING_ACTIVE = "ScalingActive"
     """The built-in autoscaler can follow the load. Present only with `spec.autoscaling`."""
+    NODES_AVOIDED = "NodesAvoided"
+    """The ensemble's pods did not work on some nodes, which are now its last choice. Present only while True."""
+
+
+class FaultReason(StrEnum):
+    """Why an ensemble avoids a node."""
+
+    DEVICE_FAILURE = "DeviceFailure"
 
 
 class Condition(Schema):
@@ -103,6 +112,13 @@ class LastFailure(Schema):
     container: Text = Field(description="Name of the container.")
     exit_code: int = Field(description="The container's exit code.")
     message: LongText = Field(description="The container's termination message.")
+
+
+class AvoidedNode(Schema):
+    """A node on which a pod of the ensemble did not work."""
+
+    node: Text = Field(description="Name of the node.")
+    reason: Text = Field(description=f"{' or '.join(FaultReason)}.")
 
 
 class SeenInventory(Schema):
@@ -221,5 +237,8 @@ class EnsembleStatus(Schema):
     )
     endpoints: tuple[Text, ...] = Field((), max_length=8, description="URLs of the ensemble.")
     last_failure: LastFailure | None = Field(None, description="The most recent container failure.")
+    avoided_nodes: tuple[AvoidedNode, ...] | None = Field(
+        None, max_length=MAX_AVOIDED_NODES, description="Nodes that the ensemble uses only if no other has capacity."
+    )
     preempted_by: Text | None = Field(None, description="NAMESPACE/NAME of the ensemble that preempted this one.")
     inventory: SeenInventory | None = Field(None, description="Devices that were available to the planner.")

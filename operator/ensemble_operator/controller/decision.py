@@ -16,6 +16,7 @@ from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
+from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.policy.autoscaling import ScalingOptions
 from ensemble_operator.inventory.constraints import VolumeRecord
@@ -55,6 +56,17 @@ ProfileKey = tuple[str, str, str, Partition | None]
 
 
 @dataclass(frozen=True, slots=True)
+class NodeFault:
+    """The reason why a pod did not work on a node."""
+
+    reason: FaultReason
+    message: str
+    pod: str
+    """The UID of that pod."""
+    pod_revision: PodRevision
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterState:
     """The scheduler's input: records of the observed objects, and the reconciler's own observations."""
 
@@ -75,6 +87,8 @@ class ClusterState:
     """The last error of each profiling pod that is in backoff."""
     rejections: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """By ensemble UID and node, the reason why the node rejected a pod."""
+    node_faults: Mapping[tuple[str, str], NodeFault] = field(default_factory=dict)
+    """By ensemble UID and node."""
     preemption_failures: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """By ensemble UID and victim ensemble, the error of a preemption that is in backoff."""
     reached: Mapping[str, StageRatios] = field(default_factory=dict)
@@ -102,6 +116,7 @@ class ClusterIndex:
         self.volumes = {(volume.namespace, volume.claim): volume for volume in state.volumes.values()}
         """By namespace and name of the bound claim."""
         self.rejections = _nest(state.rejections)
+        self.node_faults = _nest(state.node_faults)
         self.preemption_failures = _nest(state.preemption_failures)
         self.profiling_failures = _nest(state.profiling_failures)
         self.profiles = {
@@ -341,6 +356,8 @@ class PlacementDecision:
     """Nodes of its pods that are deleted or NotReady."""
     draining_nodes: frozenset[str] = frozenset()
     """Nodes of its pods that are cordoned or tainted for removal."""
+    node_faults: Mapping[str, NodeFault] = field(default_factory=dict)
+    """By node, the faults that the plans take into account."""
     replaceable: bool = False
     """Whether it has a single replica, and another node has a spare device that could replace it."""
     sharing_note: str | None = None

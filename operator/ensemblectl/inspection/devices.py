@@ -51,8 +51,23 @@ def list_devices(cluster: Cluster) -> DeviceListing:
     pods = cluster.pods(all_namespaces=True)
     inventory = read_inventory(cluster, pods)
     holders = _find_holders(pods)
-    shares = _find_shares(cluster, pods)
-    return DeviceListing(inventory, holders, [_node_document(node, holders, shares) for node in inventory.nodes])
+    ensembles: Iterable[KubeObject] = ()
+    with suppress(ServerRefusedError):  # the user may read pods, but not ensembles
+        ensembles = cluster.all_ensembles()
+    shares = _find_shares(ensembles, pods)
+    avoidance = _describe_avoided_nodes(ensembles)
+    documents = [_node_document(node, holders, shares, avoidance.get(node.name, [])) for node in inventory.nodes]
+    return DeviceListing(inventory, holders, documents)
+
+
+def _describe_avoided_nodes(ensembles: Iterable[KubeObject]) -> dict[str, list[str]]:
+    """Return, by node, a note for each ensemble whose pod did not work there."""
+    notes: dict[str, list[str]] = {}
+    for ensemble in ensembles:
+        name = f"{ensemble['metadata']['namespace']}/{ensemble['metadata']['name']}"
+        for avoided in get_status(ensemble).get("avoidedNodes") or ():
+            notes.setdefault(avoided["node"], []).append(f"{name} avoids it after a {avoided['reason']}")
+    return notes
 
 
 def read_inventory(cluster: Cluster, pods: Iterable[KubeObject]) -> Inventory:
@@ -90,7 +105,7 @@ def _find_holders(pods: Iterable[KubeObject]) -> Holders:
     return holders
 
 
-def _find_shares(cluster: Cluster, pods: Iterable[KubeObject]) -> Shares:
+def _find_shares(ensembles: Iterable[KubeObject], pods: Iterable[KubeObject]) -> Shares:
     """Return the shares of pods. GPU time is the current one from the status, or else the one at placement."""
     found: list[tuple[str, Device]] = []
     for pod in pods:
@@ -98,10 +113,9 @@ def _find_shares(cluster: Cluster, pods: Iterable[KubeObject]) -> Shares:
             with suppress(ValueError):  # a malformed annotation
                 found += [(use.name, device) for device in parse_devices(pod["metadata"]["annotations"])]
     current = {}
-    with suppress(ServerRefusedError):  # the user may read pods, but not ensembles
-        for ensemble in cluster.all_ensembles() if found else ():
-            for row in get_status(ensemble).get("matrix") or ():
-                current[ensemble["metadata"]["namespace"], row["node"], row["device"]] = row.get("gpuTime")
+    for ensemble in ensembles:
+        for row in get_status(ensemble).get("matrix") or ():
+            current[ensemble["metadata"]["namespace"], row["node"], row["device"]] = row.get("gpuTime")
     shares: Shares = {}
     for name, device in sorted(found, key=lambda one: one[0]):
         if (share := device.share) is not None:
@@ -111,7 +125,7 @@ def _find_shares(cluster: Cluster, pods: Iterable[KubeObject]) -> Shares:
     return shares
 
 
-def _node_document(node: Node, holders: Holders, shares: Shares) -> dict[str, Any]:
+def _node_document(node: Node, holders: Holders, shares: Shares, avoidance: list[str]) -> dict[str, Any]:
     gpus = {device.name for device in node.devices}
     cpus = Counter(holder for (name, device), holder in holders.items() if name == node.name and device not in gpus)
     return {
@@ -124,7 +138,7 @@ def _node_document(node: Node, holders: Holders, shares: Shares) -> dict[str, An
         "memoryFreeMib": node.memory_free_bytes // MIB,
         "devices": [_device_document(device, holders, shares.get(device.gpu_slot, [])) for device in node.devices],
         "cpuDevicesHeldBy": dict(sorted(cpus.items())),
-        "notes": _list_notes(node),
+        "notes": [*_list_notes(node), *avoidance],
     }
 
 

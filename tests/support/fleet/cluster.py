@@ -18,6 +18,7 @@ from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.resources import Resource
 from ensemble_operator.controller.metrics import Metrics
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status import observer
 from ensemble_operator.manifests import labels
@@ -66,6 +67,7 @@ class _RecordingScheduler(InProcessScheduler):
     def __init__(self) -> None:
         super().__init__()
         self.scheduler.cache.solve._canonical = _PLANS
+        self.scheduler.policy = TenantPolicy(("*",))  # rollouts name images of their own
         self.decisions = Decisions()
 
     async def decide(self, state: ClusterState, seconds: float) -> Decisions:

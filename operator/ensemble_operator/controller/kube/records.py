@@ -51,7 +51,8 @@ from ensemble_operator.manifests.revision import (
     SpecRevision,
 )
 from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
-from ensemble_runtime.errors import ModelEvictedError, VerificationError
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import DeviceUnavailableError, ModelEvictedError, VerificationError
 
 DIGEST = "ensembles.dev/digest"
 """Annotation of a child object: the hash of the manifest that was applied."""
@@ -222,6 +223,8 @@ class ManagedPod:
     """Whether it claims its GPUs through the ResourceClaimTemplate that has its name."""
     image: str = ""
     """The image of the runtime container."""
+    device_failures: int = 0
+    """How often the runtime has exited, if it is down and last exited because a device was unavailable."""
 
     @property
     def runtime(self) -> Runtime | None:
@@ -254,6 +257,11 @@ class ManagedPod:
     def is_available(self) -> bool:
         """Whether it is ready and not terminating."""
         return self.ready and not self.deleting
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the operator chose its node. kube-scheduler chooses for a pod without real devices."""
+        return any(device.kind is not DeviceKind.SIMULATED for device in self.devices)
 
     @property
     def devices(self) -> tuple[Device, ...]:
@@ -426,11 +434,26 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         ports={port["name"]: port["containerPort"] for port in runtime.get("ports") or () if "name" in port},
         tls=runtime.get("readinessProbe", {}).get("httpGet", {}).get("scheme") == "HTTPS",
         image=runtime.get("image", ""),
+        device_failures=_count_device_failures(containers),
         has_claim_template=any(claim.get("resourceClaimTemplateName") == meta["name"] for claim in claims),
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
         ),
     )
+
+
+def _count_device_failures(containers: list[Body]) -> int:
+    for container in containers:
+        if container["name"] != CONTAINER:
+            continue
+        restarts = int(container.get("restartCount", 0))
+        end = _last_termination(container)
+        is_starting_again = not end and not container.get("started")
+        if is_starting_again:
+            end = (container.get("lastState") or {}).get("terminated") or {}
+        if end.get("exitCode") == DeviceUnavailableError.exit_code:
+            return restarts if is_starting_again else restarts + 1
+    return 0
 
 
 def _parse_deletion(meta: Body) -> tuple[float, float] | None:

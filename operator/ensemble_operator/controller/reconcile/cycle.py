@@ -122,7 +122,8 @@ class CycleRunner:
         """Return the earliest deadline that the last cycle may not have handled, or infinity. It may have passed."""
         deadlines = (progress.due for progress in self._memory.ensembles.values() if progress.due > self._started)
         retries = (backoff.next_due() for backoff in self._list_backoffs())
-        return min(self._memory.rejections.next_due(), *retries, *deadlines)
+        avoidance = min(self._memory.rejections.next_due(), self._memory.faults.next_due(self._started))
+        return min(avoidance, *retries, *deadlines)
 
     def _list_backoffs(self) -> tuple[Backoff[Any], ...]:
         return (
@@ -158,6 +159,7 @@ class CycleRunner:
             static_inventory=self._inventory.read_static_inventory(),
             profiling_failures=self._profiling.backoff.active_errors(now),
             rejections=memory.rejections.update(owned, now),
+            node_faults=memory.faults.update(owned, now),
             stuck_pods=frozenset().union(*(progress.stuck_pods for progress in memory.ensembles.values())),
             reached={
                 uid: progress.stats.reached for uid, progress in memory.ensembles.items() if progress.stats.reached
@@ -185,12 +187,21 @@ class CycleRunner:
         """Start profiling pods, and collect the results of finished ones."""
         context = self._context
         waiting = [request for snapshot in snapshots for request in self._list_profiling_requests(snapshot)]
+        self._record_failed_profilers()
         namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in context.cache.all(resource)}
         foreign = {namespace for namespace in namespaces if not self._scope.is_managed(namespace)}
         actions = self._profiling.next_actions(waiting, context.cache, context.pod_settings, time.monotonic(), foreign)
         if errors := await self._profiling.execute(actions, context.writer, budget):
             context.metrics.errors.labels("profiling").inc(errors)
             context.trigger()  # the status reports a rejected pod only while it is in backoff
+
+    def _record_failed_profilers(self) -> None:
+        """Record the profiling pods that have failed since the scheduler's input, because this step deletes them."""
+        records = self._context.cache.all
+        ended = {key: pod for key, pod in records(PODS).items() if pod.own is not None and pod.own.done}
+        if ended:
+            pods = _list_owned_pods(ended, records(ENSEMBLES).values())
+            self._memory.faults.record_failures(pods, time.monotonic())
 
     def _list_profiling_requests(self, snapshot: EnsembleSnapshot) -> list[ProfilingRequest]:
         decision = snapshot.decision

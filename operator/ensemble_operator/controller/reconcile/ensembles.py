@@ -139,6 +139,10 @@ class EnsembleSyncer:
         if stuck != state.stuck_pods:
             state.stuck_pods = stuck
             self._context.trigger()
+        if changes.progress.suspect_pod is not None:
+            suspect = snapshot.existing.pods[changes.progress.suspect_pod]
+            self._memory.faults.record_failures([suspect], time.monotonic())
+            self._context.trigger()
         if changes.unready is not None:
             node = snapshot.existing.pods[changes.unready.name].node
             self._memory.rejections.avoid_node(uid, node, changes.progress.late or "", time.monotonic())

@@ -12,6 +12,7 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.rollout.history import RejectedPod
 from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.scheduler.node_faults import NodeFaults
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
 
@@ -54,6 +55,7 @@ class Memory:
     """The results of earlier cycles and of polling. The pollers replace their part at any time, also during a cycle."""
 
     rejections: NodeRejections
+    faults: NodeFaults = field(default_factory=NodeFaults)
     ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
     """By UID."""
     scaling: Mapping[str, ScalingReport] = field(default_factory=dict)

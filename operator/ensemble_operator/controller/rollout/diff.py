@@ -31,7 +31,9 @@ from ensemble_operator.controller.rollout.history import (
     Progress,
     RejectedPod,
     check_creation,
+    check_device_failures,
     check_progress,
+    find_last_good,
     get_start_time,
     seconds_until_stuck,
     update_history,
@@ -212,9 +214,8 @@ def _compute_object_changes(
     strategy = _choose_strategy(rollout.strategy, decision)
     step = next_rollout_step(wanted, running, strategy, decision.shortage.stranded, decision.shortage.taken, limits)
     progress = check_progress(wanted, existing.pods, get_start_time(present) if present else None, timeout, now)
-    if not proven:  # the rollback brings back pods that the API server accepts
-        rejected = {name: existing.rejected_pods[name] for name in existing.rejected_pods.keys() & step.create}
-        progress = check_creation(progress, rejected, timeout, now)
+    if not proven:
+        progress = _check_new_revision(progress, decision, existing, step, timeout, now)
     unready = _find_pod_to_replace(progress, running, existing) if proven else None
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
     try:
@@ -255,6 +256,17 @@ def _compute_object_changes(
         evacuating=bool(evacuated),
         due=_earliest(progress.due, patience, *terminating.values()),
     )
+
+
+def _check_new_revision(
+    progress: Progress, decision: Decision, existing: ObservedObjects, step: RolloutStep, timeout: float, now: datetime
+) -> Progress:
+    """Return the progress of a revision that has not served. It is rolled back if it is late."""
+    if find_last_good(existing.spec_revisions) is not None:
+        progress = check_device_failures(progress, existing.pods, decision)
+    # The rollback brings back pods that the API server accepts.
+    rejected = {name: existing.rejected_pods[name] for name in existing.rejected_pods.keys() & step.create}
+    return check_creation(progress, rejected, timeout, now)
 
 
 def _build_missing_objects(
@@ -501,6 +513,7 @@ def _choose_pod_set(
 def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: bool) -> RunningPod:
     """Convert a pod record for the rollout strategy."""
     devices = frozenset((d.node, d.name) for d in pod.devices if d.source != "manifest")
+    has_failing_device = pod.device_failures > 0 and pod.node in decision.placement.node_faults
     return RunningPod(
         name=name,
         uid=pod.uid,
@@ -513,7 +526,7 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
         deleting=pod.deleting,
         ended=pod.has_ended or pod.model_evicted,
         lost=pod.unhealthy or any(node in decision.placement.unavailable_nodes for node, _ in devices),
-        unhealthy=pod.unhealthy,
+        unhealthy=pod.unhealthy or has_failing_device,
         placed=bool(pod.node),
         draining=pod.node in decision.placement.draining_nodes,
         stuck=stuck,

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.decision import Decision, Outcome, Rollback
 from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord, awaited_pool, is_gated
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet
@@ -24,6 +25,8 @@ from ensemble_operator.manifests.revision import (
     hash_spec_revision,
 )
 
+NODES_TO_BLAME = 3
+"""The number of nodes on which a new revision may have device failures, before it fails ahead of its deadline."""
 _HISTORY_LIMIT = 3
 """Number of successful spec revisions to keep besides the current one."""
 _FINALIZER_SECONDS = 5.0
@@ -44,6 +47,8 @@ class Progress:
     """Seconds until the next deadline."""
     late_pod: str | None = None
     """The name of the pod that missed the deadline."""
+    suspect_pod: str | None = None
+    """The name of a pod that missed the deadline after a device failure, and is to try another node first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +74,34 @@ def check_creation(progress: Progress, rejected: Mapping[str, RejectedPod], time
     if left > 0:
         return Progress(due=min(left, progress.due or left))
     return Progress(late=f"pod {name} was not created within {timeout:g} s: {rejected[name].error}")
+
+
+def check_device_failures(progress: Progress, pods: Mapping[str, ManagedPod], decision: Decision) -> Progress:
+    """Return the progress of a new revision, with its device failures blamed on it or on the nodes.
+
+    The deadline applies once the scheduler has had the chance to move the pod. Each move restarts the timer, so a
+    revision that works nowhere fails after `NODES_TO_BLAME` nodes.
+    """
+    revision = decision.rollout.pod_revision
+    failed_nodes = _list_failed_nodes(decision)
+    current = {name: pod for name, pod in pods.items() if pod.revision == revision and not pod.deleting}
+    failing = [name for name, pod in current.items() if pod.device_failures]
+    works_somewhere = any(pod.ready and pod.is_head for pod in current.values())
+    if failing and len(failed_nodes) >= NODES_TO_BLAME and not works_somewhere:
+        return Progress(late=f"its pods failed on the nodes {', '.join(failed_nodes)}: {pods[failing[0]].problem}")
+    late_pod = progress.late_pod
+    if late_pod in failing and pods[late_pod].is_pinned and pods[late_pod].node not in failed_nodes:
+        return Progress(suspect_pod=late_pod)
+    return progress
+
+
+def _list_failed_nodes(decision: Decision) -> list[str]:
+    """Return the nodes on which a pod of the desired revision had device failures."""
+    return [
+        node
+        for node, fault in sorted(decision.placement.node_faults.items())
+        if fault.reason is FaultReason.DEVICE_FAILURE and fault.pod_revision == decision.rollout.pod_revision
+    ]
 
 
 def check_progress(

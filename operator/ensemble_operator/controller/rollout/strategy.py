@@ -51,8 +51,7 @@ class RunningPod:
     ended: bool
     """Whether it will never run again: evicted, rejected by the kubelet, completed, or its model left the cache."""
     unhealthy: bool = False
-    """Whether one of its devices is unhealthy. Until it is deleted, the node counts a healthy one as allocated to it.
-    """
+    """Whether one of its devices is unhealthy or fails. Until it is deleted, it uses up quota, or a healthy device."""
     lost: bool = False
     """Whether it lost its node or a device, so that replacing it is not a spec change."""
     placed: bool = True
@@ -139,7 +138,7 @@ def _find_move(pod_set: DesiredPodSet, old: Sequence[RunningPod]) -> _Move | Non
     """Return why the old pods must leave their nodes or devices, or None if they need not, or the revision changes."""
     if {pod.revision for pod in old} != {pod_set.revision}:
         return None
-    is_lost = any(pod.lost for pod in old)
+    is_lost = any(pod.lost or pod.unhealthy for pod in old)
     is_draining = any(pod.draining for pod in old)
     return _Move(is_lost, is_draining) if is_lost or is_draining else None
 

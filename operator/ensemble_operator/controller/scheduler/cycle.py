@@ -39,6 +39,11 @@ from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.rollout.versions import Selection, VersionSelector
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
+from ensemble_operator.controller.scheduler.avoidance import (
+    cancel_failed_moves,
+    find_avoided_nodes,
+    find_stuck_replicas,
+)
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.controller.scheduler.demand import (
     Demand,
@@ -90,7 +95,6 @@ from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.usage import PriorityClass
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
@@ -319,6 +323,7 @@ class _SchedulingCycle:
             placement=PlacementDecision(
                 unavailable_nodes=self._find_unavailable_nodes(pods),
                 draining_nodes=self._draining.intersection(d.node for pod in pods for d in pod.devices),
+                node_faults=self._cluster.node_faults.get(record.uid, {}),
             ),
             shortage=Shortage(supply=offer.supply),
         )
@@ -529,9 +534,12 @@ class _SchedulingCycle:
             prefer_existing=no_surge,
             replicas=() if context.is_profiling else replica_indices,  # running pods are not replaced while profiling
         )
+        faults = self._cluster.node_faults.get(record.uid)
+        if faults:
+            holding = cancel_failed_moves(holding, pods, faults, pod_revision, spec_revision)
         held = self._drop_unusable(record.namespace, holding.replicas)
         recovered = {} if is_granted else held  # the cache already covers granted replicas
-        avoid = self._find_avoided_nodes(record.uid)
+        avoid = find_avoided_nodes(record.uid, self._cluster, self._pods, self._inventory.nodes)
         seen = self._cluster.state.reached.get(record.uid, ())
         reached, ratios_drifted = find_stage_ratios(pods, spec_revision, held, seen)
         return Demand(
@@ -548,7 +556,7 @@ class _SchedulingCycle:
             up_to_date=holding.up_to_date,
             accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
-            stuck=self._find_stuck_replicas(record, held, avoid) if avoid else frozenset(),
+            stuck=find_stuck_replicas(held, pods, avoid),
             injected=self._pods.injected[record.namespace],
             runtime_release=find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), pod_revision),
             reached=reached,
@@ -575,38 +583,11 @@ class _SchedulingCycle:
             if not any((d.node, d.name) in self._pods.stuck_slots or d.gpu_slot in unclaimable for d in replica.devices)
         }
 
-    def _find_avoided_nodes(self, uid: str) -> frozenset[str]:
-        """Return the nodes that have rejected one of an ensemble's pods."""
-        rejected = self._cluster.rejections.get(uid)
-        if not rejected:
-            return frozenset()
-        # A pod for which kube-scheduler preempts others is Unschedulable until they have terminated.
-        uses = (self._cluster.state.pods[self._pods.keys[pod.uid]].use for pod in self._pods.by_owner[uid])
-        nominated = {node for use in uses if use is not None and use.nominated for node, _ in use.holds or ()}
-        return self._expand_pools(frozenset(rejected) - {NO_SURGE, QUEUED} - nominated)
-
     def _find_unavailable_nodes(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Return the nodes of these pods that are deleted or NotReady."""
         nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
         existing = self._capacity.nodes
         return frozenset(name for name in nodes if name not in existing or not existing[name].ready)
-
-    def _expand_pools(self, rejected: frozenset[str]) -> frozenset[str]:
-        """Add the planned nodes of every pool that failed to scale up to the rejecting nodes."""
-        if not any(name.endswith("/*") for name in rejected):
-            return rejected
-        return rejected | {
-            n.name for n in self._inventory.nodes if n.pool is not None and make_pool_wildcard(n.pool) in rejected
-        }
-
-    def _find_stuck_replicas(
-        self, record: EnsembleRecord, held: Mapping[int, Replica], avoid: frozenset[str]
-    ) -> frozenset[int]:
-        """Return the replicas that are planned on a rejecting node and have no ready pod there."""
-        runs = {(pod.replica, d.node) for pod in self._pods.by_owner[record.uid] if pod.ready for d in pod.devices}
-        return frozenset(
-            i for i, replica in held.items() for d in replica.devices if d.node in avoid and (i, d.node) not in runs
-        )
 
     def _plan_simulated(self, draft: Draft, demand: Demand, problem: Problem) -> Draft:
         """Plan on simulated devices. They are unlimited, so each replica gets all of them."""

@@ -98,7 +98,7 @@ class Demand:
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
     """By replica, the members that last ran on GPUs."""
     avoid: frozenset[str] = frozenset()
-    """Nodes that rejected one of its pods."""
+    """See `DeviceRequest.avoided_nodes`."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
     injected: tuple[int, int] = (0, 0)

@@ -110,6 +110,18 @@ def _subtract(limits: ResourceLimits, resource: str, used: int) -> int:
     return max(0, min(limits.most[resource], limits.hard[resource] - used))
 
 
+def refund_pod_quota(request: DeviceRequest, devices: Iterable[Device]) -> DeviceRequest:
+    """Return the request with the quota that becomes free when its pods on these devices are gone."""
+    constraints = request.constraints
+    used = [device for device in devices if (device.node, device.name) in request.holdings.pod_slots]
+    gpus = Counter(get_gpu_quota_name(device) for device in used if device.kind is DeviceKind.GPU)
+    gpu_quotas = {name: left + gpus[name] for name, left in constraints.gpu_quotas.items()}
+    millis = constraints.millis
+    if millis is not None and used:
+        millis += compute_pod_millis(sum(map(count_cores, used)), gpus.total()) + request.host.overhead[0]
+    return replace(request, constraints=replace(constraints, gpu_quotas=gpu_quotas, millis=millis))
+
+
 @dataclass
 class QuotaLedger:
     """The quota that one allocation has spent on devices which have no pod yet."""

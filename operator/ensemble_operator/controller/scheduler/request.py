@@ -218,7 +218,7 @@ class DeviceRequest:
     host: HostResources = field(default_factory=HostResources)
     moves: MovePolicy = field(default_factory=MovePolicy)
     avoided_nodes: frozenset[str] = frozenset()
-    """Nodes that rejected one of its pods despite free capacity. They are tried last."""
+    """Nodes that rejected one of its pods despite free capacity, or on which one did not work. They are tried last."""
     plan_only: bool = False
     """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
 

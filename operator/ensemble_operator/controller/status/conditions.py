@@ -12,7 +12,13 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import unadvised
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
-from ensemble_operator.api.status import MAX_SCALING_DECISIONS, UNDECIDED_PHASES, ConditionType, RolloutPhase
+from ensemble_operator.api.status import (
+    MAX_AVOIDED_NODES,
+    MAX_SCALING_DECISIONS,
+    UNDECIDED_PHASES,
+    ConditionType,
+    RolloutPhase,
+)
 from ensemble_operator.controller.decision import BlockReason, Decision, MissingProfile, Outcome
 from ensemble_operator.controller.kube.records import (
     GATED,
@@ -206,6 +212,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
     if view.observed.drifted:
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
     conditions += _scaling_condition(view, before)
+    conditions += _avoidance_condition(view.decision)
     ensemble, decision = view.ensemble, view.decision
     plans, generation, is_current = decision.placement.plans, view.record.generation, _is_current_spec_serving(view)
     devices = {(device.node, device.name) for plan in plans.values() for device in plan.devices}
@@ -236,6 +243,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         if ensemble and view.changes.steps.ready_replicas
         else [],
         "lastFailure": _last_failure(view.existing.pods) or before.get("lastFailure"),
+        "avoidedNodes": _list_avoided_nodes(decision),
         "preemptedBy": decision.shortage.preempted_by,
         "inventory": _inventory(decision),
     }
@@ -309,6 +317,23 @@ def _capacity_condition(view: StatusInput) -> list[Condition]:
         return []
     message = f"{waiting} of {desired} replicas have no devices: {shortage.message}"
     return [Condition(ConditionType.CAPACITY_LIMITED, "True", "DoesNotFit", message)]
+
+
+def _avoidance_condition(decision: Decision) -> list[Condition]:
+    """Return the NodesAvoided condition, if the ensemble's pods did not work on some nodes."""
+    faults = sorted(decision.placement.node_faults.items())[:MAX_AVOIDED_NODES]
+    if not faults:
+        return []
+    reason = min(fault.reason for _, fault in faults)
+    # The names come first, because Events are truncated.
+    names = ", ".join(node for node, _ in faults)
+    causes = "; ".join(f"on {node}, {fault.message}" for node, fault in faults)
+    return [Condition(ConditionType.NODES_AVOIDED, "True", reason.value, f"new pods avoid {names}: {causes}")]
+
+
+def _list_avoided_nodes(decision: Decision) -> list[dict[str, str]]:
+    faults = sorted(decision.placement.node_faults.items())[:MAX_AVOIDED_NODES]
+    return [{"node": node, "reason": fault.reason.value} for node, fault in faults]
 
 
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:

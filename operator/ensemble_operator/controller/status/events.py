@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal
 
 from ensemble_operator.api.remedies import advised
-from ensemble_operator.api.status import ConditionType
+from ensemble_operator.api.status import ConditionType, FaultReason
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.records import EnsembleRecord, to_canonical_json
@@ -28,6 +28,7 @@ _HEALTHY_STATUS: Mapping[ConditionType, str] = {
     **HEALTHY_STATUS,
     ConditionType.DRIFTED: "False",
     ConditionType.SCALING_ACTIVE: "True",
+    ConditionType.NODES_AVOIDED: "False",
 }
 """The conditions that produce Events, with their healthy status.
 
@@ -39,7 +40,7 @@ _STARTUP_REASONS = {"NotReady", "FewerCopies"}
 """Reasons that are transient too, unless the number of ready replicas dropped."""
 _STALLED_REASONS = {"ProgressDeadlineExceeded", "UpgradeBlocked"}
 """Reasons that mean a rollout has stalled."""
-_PER_MESSAGE_REASONS = {"ApiError", "ProfilingFailed"}
+_PER_MESSAGE_REASONS = {"ApiError", "ProfilingFailed", *FaultReason}
 """Reasons for which every new message is a separate error, and gets its own Event."""
 _RawCondition = Mapping[str, Any]
 

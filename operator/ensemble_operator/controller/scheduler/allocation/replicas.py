@@ -10,6 +10,7 @@ from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.placement import restrict_to_gpus, warm_started
+from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
 from ensemble_runtime.errors import EnsembleError
@@ -79,13 +80,15 @@ class ReplicaPlacer:
         self._victims.record_placement(state.request, placed)
 
     def _leave_rejecting_node(self, state: EnsembleState, index: int, held: Replica) -> bool:
-        """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
+        """Replan a replica whose pod a node rejects or cannot run: elsewhere, or with fewer resources of that node.
 
         Return False if there is no alternative. The replica then keeps waiting, since the node may still accept it.
         """
         request = restrict_to_gpus(state.request, index)
         trial = self._snapshot.copy()
         trial.release(request, held.devices)
+        if index not in request.holdings.starting:  # a pod that fails on its node is deleted before the next one starts
+            request = refund_pod_quota(request, held.devices)
         for candidate in (request, replace(request, avoided_nodes=frozenset())):
             try:
                 placed = trial.place(candidate, state.siblings, held.running)
