@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 from typing import TypeVar
@@ -37,7 +37,7 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_runtime.config import Partition
+from ensemble_runtime.config import DeviceKind, Partition
 from ensemble_runtime.config.analysis import Analysis
 from ensemble_runtime.errors import EnsembleError
 
@@ -163,7 +163,7 @@ class MissingProfile:
     key: ProfileKey
     member: str
     device: Device | None
-    """A free device to profile on (the first of a pair), or None if there is none."""
+    """The device for a new profiling pod (the first of a pair), if it has got one. An existing pod is then replaced."""
     last_error: str | None = None
     """The error of the last attempt, while retries are in backoff."""
     measuring: bool = False
@@ -180,6 +180,25 @@ class MissingProfile:
     """Points that were measured earlier, if only the fusion costs are missing."""
     needs_gpu_node: bool = False
     """For transforms, whether only tainted GPU nodes can run the profiling pod."""
+    is_essential: bool = False
+    """Whether the member has no profile on any other available device type either."""
+
+    @property
+    def device_type(self) -> str:
+        """The type of the device or of the pair."""
+        return self.key[1]
+
+    @property
+    def is_advancing(self) -> bool:
+        """Whether its pod runs, or is about to be created on an existing node."""
+        if self.device is not None:
+            return not self.device.awaits
+        return self.measuring and self.problem is None and self.awaited_pool is None
+
+    def with_devices(self, devices: Iterable[Device]) -> MissingProfile:
+        """Return it with the device or the pair to measure it on."""
+        first, *others = sorted(devices, key=lambda device: device.kind is DeviceKind.CPU)
+        return replace(self, device=first, second=others[0] if others else None)
 
     @property
     def is_transform(self) -> bool:
@@ -253,6 +272,8 @@ class Nomination:
     replica: int
     plan: Plan
     victims: tuple[Victim, ...]
+    profiling_pod: str | None = None
+    """Set if it is this pod that gets the plan's devices, and not a replica."""
 
 
 class Outcome(Enum):
@@ -326,6 +347,8 @@ class ProfilingDecision:
     """Profiles that planning does not wait for: those of the candidate, or else estimated ones and fusion costs."""
     estimated: tuple[str, ...] = ()
     """The members for which the profile of their previous model stands in."""
+    quota_note: str = ""
+    """A clause about the namespace's quota, if that leaves no device for a profiling pod."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import Decision, Victim
+from ensemble_operator.controller.decision import Nomination, Victim
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
+from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.kube.resources import BY_KIND, CLAIMS, PODS, TEMPLATES
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.request import ALL_VICTIMS
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.pod import build_shared_claim
-from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner import Plan
 from ensemble_runtime.errors import EnsembleError
@@ -40,24 +39,23 @@ class Preemptor:
         """By the preemptor's UID and the victim ensemble or `ALL_VICTIMS`."""
 
     async def preempt(
-        self, uid: str, ensemble: InferenceEnsemble, decision: Decision, settings: PodSettings, budget: DeletionBudget
+        self,
+        record: EnsembleRecord,
+        nomination: Nomination,
+        build_objects: Callable[[], Sequence[Object]],
+        settings: PodSettings,
+        budget: DeletionBudget,
     ) -> None:
-        """Remove the nominated victims if all dry runs succeed, and otherwise start a backoff."""
-        nomination = decision.shortage.nomination
-        if nomination is None or not budget.take(len(nomination.victims)):
+        """Remove the nominated victims if all dry runs succeed, and otherwise start a backoff.
+
+        `build_objects` returns the preemptor's pods with their dependencies, or raises `EnsembleError`.
+        """
+        if not budget.take(len(nomination.victims)):
             return
-        preemptor = f"{ensemble.metadata.namespace}/{ensemble.metadata.name}"
+        preemptor = f"{record.namespace}/{record.name}"
         victim: Victim | None = None
         try:
-            objects = build_replica_objects(
-                ensemble,
-                uid,
-                nomination.replica,
-                nomination.plan,
-                decision.rollout.digests,
-                settings,
-                decision.rollout.pod_revision,
-            )
+            objects = build_objects()
             for body in self._list_new_objects(objects, nomination.plan, settings):
                 await self._kube.apply(body, dry_run=True)
             for victim in nomination.victims:
@@ -68,7 +66,7 @@ class Preemptor:
                 await self._remove(victim)
         except EnsembleError as error:
             logger.warning("preemption postponed: %s", error, extra={"ensemble": preemptor})
-            key = uid, victim.ensemble if victim else ALL_VICTIMS
+            key = record.uid, victim.ensemble if victim else ALL_VICTIMS
             self.backoff.record_failure(key, _describe_failure(victim, error), time.monotonic())
 
     def _list_new_objects(self, objects: Sequence[Object], plan: Plan, settings: PodSettings) -> list[Object]:

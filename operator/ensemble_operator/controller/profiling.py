@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Container, Iterable, Mapping
+from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import Decision, MissingProfile, ObjectKey, Outcome, ProfilingDecision
+from ensemble_operator.controller.decision import (
+    Decision,
+    MissingProfile,
+    Nomination,
+    ObjectKey,
+    Outcome,
+    ProfilingDecision,
+)
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord
@@ -69,6 +76,17 @@ def list_profiling_requests(
             replace(desired, profiling=replace(profiling, missing=())),
         ]
     return [desired if decision.outcome is Outcome.FALL_BACK else effective]
+
+
+def build_nominated_objects(
+    requests: Iterable[ProfilingRequest], nomination: Nomination, settings: PodSettings
+) -> list[Object]:
+    """Build the profiling pod that a preemption is for, and the objects that it needs."""
+    for request in requests:
+        for missing in request.profiling.missing:
+            if missing.pod == nomination.profiling_pod:
+                return _build_objects(request, missing.with_devices(nomination.plan.devices), settings)
+    raise AssertionError("the scheduler nominates only for a missing profile")
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +163,7 @@ class ProfilingManager:
 
     def next_actions(
         self,
-        waiting: Iterable[ProfilingRequest],
+        waiting: Sequence[ProfilingRequest],
         cache: ObjectCache,
         settings: PodSettings,
         now: float,
@@ -165,15 +183,14 @@ class ProfilingManager:
             if pod.labels.get(labels.COMPONENT) == labels.PROFILER and pod_key[0] not in foreign_namespaces
         }
         wanted, apply = self._desired_pods(waiting, existing, cache, settings, now)
+        moved = _list_moved_pods(waiting)
         nodes = {name: node for (_, name), node in cache.all(NODES).items()}
         store: list[tuple[ObjectKey, Object]] = []
         delete: list[ProfilingDeletion] = []
         for pod_key, pod in sorted(existing.items()):
-            if _is_lost(pod, nodes):
-                delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid, lost=True))
-                # The template is immutable and names a device of that node, so a retry needs a new one.
-                claim = cache.get(TEMPLATES, *pod_key)
-                delete += [ProfilingDeletion(TEMPLATES, *pod_key, claim.uid)] if claim is not None else []
+            is_lost = _is_lost(pod, nodes)
+            if is_lost or (pod_key in moved and not pod.node):
+                delete += _delete_with_template(cache, pod_key, pod, lost=is_lost)
                 continue
             if pod.deleting:
                 continue
@@ -184,13 +201,7 @@ class ProfilingManager:
             elif pod_key in wanted:
                 continue
             delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid))
-        for resource in (CONFIG_MAPS, TEMPLATES):
-            for pod_key, child in sorted(cache.all(resource).items()):
-                if pod_key[0] in foreign_namespaces or pod_key in existing or pod_key in wanted:
-                    continue
-                if child.component == labels.PROFILER and not child.deleting:
-                    seen = cache.get(resource, *pod_key)
-                    delete += [ProfilingDeletion(resource, *pod_key, seen.uid)] if seen is not None else []
+        delete += _list_unused_objects(cache, existing.keys() | wanted.keys(), foreign_namespaces)
         return ProfilingActions(tuple(store), tuple(apply), tuple(delete))
 
     def _desired_pods(
@@ -259,6 +270,40 @@ class ProfilingManager:
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
+
+
+def _list_moved_pods(waiting: Iterable[ProfilingRequest]) -> set[ObjectKey]:
+    """Return the pods that exist, and for which the scheduler has found other devices."""
+    return {
+        (request.record.namespace, missing.pod)
+        for request in waiting
+        for missing in request.profiling.missing
+        if missing.measuring and missing.device is not None
+    }
+
+
+def _delete_with_template(
+    cache: ObjectCache, key: ObjectKey, pod: ManagedPod, *, lost: bool
+) -> list[ProfilingDeletion]:
+    """Delete a pod that is to run on another node. Its claim template is immutable, and names a device of this one."""
+    deletions = [ProfilingDeletion(PODS, *key, pod.uid, lost=lost)]
+    if (template := cache.get(TEMPLATES, *key)) is not None:
+        deletions.append(ProfilingDeletion(TEMPLATES, *key, template.uid))
+    return deletions
+
+
+def _list_unused_objects(
+    cache: ObjectCache, pods: Container[ObjectKey], foreign_namespaces: Container[str]
+) -> list[ProfilingDeletion]:
+    """Return the ConfigMaps and claim templates that belong to none of these profiling pods."""
+    deletions = []
+    for resource in (CONFIG_MAPS, TEMPLATES):
+        for key, child in sorted(cache.all(resource).items()):
+            if key[0] in foreign_namespaces or key in pods or child.component != labels.PROFILER or child.deleting:
+                continue
+            if (seen := cache.get(resource, *key)) is not None:
+                deletions.append(ProfilingDeletion(resource, *key, seen.uid))
+    return deletions
 
 
 def _get_final_message(pod: ManagedPod) -> str:

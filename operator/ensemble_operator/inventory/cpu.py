@@ -34,6 +34,11 @@ def compute_pod_millis(cores: int, gpus: int) -> int:
     return MILLIS * cores + GPU_EXCLUSIVE_MILLIS * gpus if cores else GPU_MILLIS * max(1, gpus)
 
 
+def is_cpu_type(device_type: str) -> bool:
+    """Return whether a device type is a set of cores, or a pair of two."""
+    return device_type.startswith("cpu-")
+
+
 def count_cores(device: Device) -> int:
     """Return the number of cores of a CPU device, or 0 for other devices."""
     return int(device.type.removeprefix("cpu-")) if device.kind is DeviceKind.CPU else 0

@@ -80,6 +80,8 @@ REQUEST_FILE = "request.json"
 PINS_FILE = "/tmp/pins.json"  # noqa: S108  # in the pod, a volume of its own
 DEADLINE_SECONDS = 3600
 """The time limit of a pod. Points measured before it expires are kept."""
+GPU_PROFILER_BYTES = GPU_CELL_BYTES + TORCH_BYTES
+"""The host memory that a pod requests for profiling on a GPU."""
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
 """The minimum for profiling. A smaller quota rejects the pod."""
@@ -260,7 +262,7 @@ def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resource
         most = max(_MIN_MEMORY_BYTES, min(device.memory_bytes, rules.most.get(MEMORY, device.memory_bytes)))
         return Resources(1000 * core_count(device.type), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True)
     gpus = ((get_resource_name(device), 1),) if device.driver is None else ()
-    return Resources(GPU_MILLIS, GPU_CELL_BYTES + TORCH_BYTES, _SHARED_MEMORY_BYTES, gpus, False, memory_limited=False)
+    return Resources(GPU_MILLIS, GPU_PROFILER_BYTES, _SHARED_MEMORY_BYTES, gpus, False, memory_limited=False)
 
 
 def _compute_pair_resources(device: Device, second: Device, rules: ResourceLimits) -> Resources:

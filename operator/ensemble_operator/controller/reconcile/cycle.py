@@ -17,17 +17,23 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import ClusterState, ObjectKey
+from ensemble_operator.controller.decision import ClusterState, Nomination, ObjectKey
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import namespace_pod_settings
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, PodRecord
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS, TEMPLATES
 from ensemble_operator.controller.planning_process import PlanningProcess
 from ensemble_operator.controller.preemption import Preemptor
-from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest, list_profiling_requests
+from ensemble_operator.controller.profiling import (
+    ProfilingManager,
+    ProfilingRequest,
+    build_nominated_objects,
+    list_profiling_requests,
+)
 from ensemble_operator.controller.reconcile.context import Context
 from ensemble_operator.controller.reconcile.ensembles import EnsembleSyncer
 from ensemble_operator.controller.reconcile.inventory_store import InventoryStore
@@ -40,6 +46,9 @@ from ensemble_operator.controller.rollout.runtimes import apply_runtime
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.runtime_upgrader import RuntimeUpgrader
 from ensemble_operator.controller.shared_claims import SharedClaims
+from ensemble_operator.manifests.objects import Object
+from ensemble_operator.manifests.replica import build_replica_objects
+from ensemble_operator.manifests.settings import PodSettings
 
 logger = logging.getLogger(__name__)
 
@@ -172,16 +181,32 @@ class CycleRunner:
     async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         context = self._context
         for snapshot in snapshots:
-            record = snapshot.record
-            decision = snapshot.decision
-            if decision.shortage.nomination is None:
+            nomination = snapshot.decision.shortage.nomination
+            if nomination is None:
                 continue
-            ensemble = self.ensembles.get_effective_ensemble(record, decision)
-            settings = namespace_pod_settings(record.namespace, context.pod_settings, context.cache)
-            runtimes = select_runtimes(ensemble.spec, decision, snapshot.existing, settings)
-            settings = apply_runtime(settings, runtimes.effective)
-            await self._preemptor.preempt(record.uid, ensemble, decision, settings, budget)
+            settings = namespace_pod_settings(snapshot.record.namespace, context.pod_settings, context.cache)
+            build_objects = partial(self._build_preemptor, snapshot, nomination, settings)
+            await self._preemptor.preempt(snapshot.record, nomination, build_objects, settings, budget)
             context.trigger()
+
+    def _build_preemptor(
+        self, snapshot: EnsembleSnapshot, nomination: Nomination, settings: PodSettings
+    ) -> list[Object]:
+        """Build the objects of the replica or of the profiling pod that a nomination is for."""
+        if nomination.profiling_pod is not None:
+            return build_nominated_objects(self._list_profiling_requests(snapshot), nomination, settings)
+        decision = snapshot.decision
+        ensemble = self.ensembles.get_effective_ensemble(snapshot.record, decision)
+        runtimes = select_runtimes(ensemble.spec, decision, snapshot.existing, settings)
+        return build_replica_objects(
+            ensemble,
+            snapshot.record.uid,
+            nomination.replica,
+            nomination.plan,
+            decision.rollout.digests,
+            apply_runtime(settings, runtimes.effective),
+            decision.rollout.pod_revision,
+        )
 
     async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""
@@ -202,6 +227,7 @@ class CycleRunner:
         if ended:
             pods = _list_owned_pods(ended, records(ENSEMBLES).values())
             self._memory.faults.record_failures(pods, time.monotonic())
+            self._memory.rejections.record_admission_failures(pods, time.monotonic())
 
     def _list_profiling_requests(self, snapshot: EnsembleSnapshot) -> list[ProfilingRequest]:
         decision = snapshot.decision

@@ -208,6 +208,8 @@ class EnsembleMemory:
     replicas: dict[int, Replica] = field(default_factory=dict)
     is_waiting: bool = False
     """Whether it was waiting for capacity."""
+    is_profiling_stalled: bool = False
+    """Whether it lacked profiles, and none of them was being measured."""
     is_resuming: bool = False
     """Whether it was suspended, and has not been planned since."""
     replica_indices: frozenset[int] | None = None

@@ -1,7 +1,8 @@
 """One scheduling cycle: computes the devices and plans of every ensemble from the observed state.
 
 The previous allocation is kept only to bridge the time between a decision and its pods. After a restart, the scheduler
-recovers the allocation from pod annotations.
+recovers the allocation from pod annotations. `_SchedulingCycle.run` has the order of the steps, and
+`allocation.allocator` the invariants of the devices.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
-from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Preemption
@@ -70,27 +70,42 @@ from ensemble_operator.controller.scheduler.draft import (
 )
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.pod_index import PodIndex
+from ensemble_operator.controller.scheduler.profiler_requests import (
+    ProfilingDemand,
+    apply_profiler_grant,
+    list_profiler_requests,
+    list_uncollected_devices,
+)
 from ensemble_operator.controller.scheduler.profiles import (
     AvailableDevices,
     DeviceCatalog,
-    DevicePair,
-    ProfilingDevices,
     RowSizes,
     add_candidate_profiles,
     add_estimates,
-    find_free_pairs,
     find_missing_fusion_costs,
     find_missing_profiles,
     is_servable,
+    list_free_pair_types,
     profiles_for_scale_up,
+    should_wait_for_profiles,
 )
 from ensemble_operator.controller.scheduler.quota import compute_quota_left
 from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
-from ensemble_operator.controller.scheduler.request import DeviceRequest, Holdings, Rank, Replica, index_cells
+from ensemble_operator.controller.scheduler.request import (
+    DeviceRequest,
+    Holdings,
+    Rank,
+    Replica,
+    index_cells,
+)
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler, keep_scale
-from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
+from ensemble_operator.controller.scheduler.shortfall import describe_exhausted_quota, explain_no_devices
 from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
-from ensemble_operator.controller.scheduler.transforms import assign_transform_cores, find_missing_transform_profile
+from ensemble_operator.controller.scheduler.transforms import (
+    assign_transform_cores,
+    find_missing_transform_profile,
+    needs_gpu_node,
+)
 from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
@@ -118,8 +133,13 @@ class _Context:
     constraints: NodeConstraints
     offer: AvailableDevices
     table: ProfileTable
-    is_profiling: bool
-    """Whether a profile that a plan may need is still being measured."""
+    needed: tuple[MissingProfile, ...]
+    """The missing profiles that a plan may need."""
+
+    @property
+    def is_profiling(self) -> bool:
+        """Whether one of them is still to be measured."""
+        return any(profile.last_error is None for profile in self.needed)
 
 
 class _SchedulingCycle:
@@ -134,6 +154,7 @@ class _SchedulingCycle:
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
         self._needs_cycle = False
+        self._profiling_demands: dict[ObjectKey, ProfilingDemand] = {}
         self._pods = PodIndex(cluster.state, cache)
         self._classes = {name: priority for (_, name), priority in cluster.state.priority_classes.items()}
         defaults = [priority for priority in self._classes.values() if priority.is_default]
@@ -163,9 +184,12 @@ class _SchedulingCycle:
 
     def run(self) -> Decisions:
         """Return the decision for each ensemble, and the cluster overview."""
-        # 1. Select each ensemble's spec, and derive its request.
+        # 1. Select each ensemble's spec, and derive the requests for its replicas and its profiling pods.
         records = sorted(self._cluster.state.ensembles.items())
         drafts = {key: self._prepare_isolated(record) for key, record in records if not record.deleting}
+        for key, draft in drafts.items():
+            if (demand := self._build_profiling_demand(key, draft.decision)) is not None:
+                self._profiling_demands[key] = demand
 
         # 2. Allocate devices. Where a new spec has too little capacity, try the last good one.
         allocation, frozen = self._allocate(drafts)
@@ -173,10 +197,8 @@ class _SchedulingCycle:
 
         # 3. Complete the decisions.
         for key, draft in drafts.items():
-            self._decisions[key] = self._complete(key, draft, allocation, frozen)
-
-        # 4. Profile on the devices that are left.
-        self._assign_profiling_devices(allocation.left)
+            decision = self._complete(key, draft, allocation, frozen)
+            self._decisions[key] = self._complete_profiling(key, decision, allocation)
         return Decisions(self._decisions, self._build_overview())
 
     def _prepare_isolated(self, record: EnsembleRecord) -> Draft:
@@ -221,7 +243,9 @@ class _SchedulingCycle:
         draft, context = self._survey(record, selection, outcome)
         if selection.rollout.pod_revision is None:
             return draft.block(BlockReason.WAITING, _describe_unknown_digests(spec, digests))
-        if context.is_profiling and self._is_first_start(record.uid, selection):
+        is_stalled = self._cache.ensembles[record.uid].is_profiling_stalled
+        should_wait = should_wait_for_profiles(context.needed, context.offer, is_stalled=is_stalled)
+        if should_wait and self._is_first_start(record.uid, selection):
             return draft.block(BlockReason.WAITING, "waiting for profiles")
         if self._should_wait_for_profilers(record.uid, selection):
             # Background profiling would take the device that the rollout waits for.
@@ -330,8 +354,7 @@ class _SchedulingCycle:
         if rollout.candidate is not None or table is not measured:
             held = (device for pod in pods if pod.serving for device in pod.devices)
             decision = self._add_new_models(namespace, decision, spec, (*held, *offer.kinds), measured)
-        is_profiling = any(profile.last_error is None for profile in needed)
-        return Draft(decision, selection), _Context(record, constraints, offer, table, is_profiling)
+        return Draft(decision, selection), _Context(record, constraints, offer, table, needed)
 
     def _add_new_models(
         self, namespace: str, draft: Decision, spec: EnsembleSpec, devices: tuple[Device, ...], measured: ProfileTable
@@ -403,7 +426,9 @@ class _SchedulingCycle:
 
     def _allocate(self, drafts: Mapping[ObjectKey, Draft]) -> tuple[Allocation, Frozen]:
         requests = {key: draft.request for key, draft in drafts.items() if draft.request is not None}
-        return allocate_rolling(requests, self._capacity, self._cache.solve, self._pods.held_devices)
+        profiling = self._profiling_demands.values()
+        taken = (*self._pods.held_devices, *list_uncollected_devices(profiling))
+        return allocate_rolling(requests, self._capacity, self._cache.solve, taken, list_profiler_requests(profiling))
 
     def _fall_back_for_capacity(
         self, drafts: dict[ObjectKey, Draft], allocation: Allocation, frozen: Frozen
@@ -436,7 +461,7 @@ class _SchedulingCycle:
         if draft.request is None:
             return draft.decision
         demand, request = draft.request
-        self._record_waiting(demand, allocation.grants.get(request.key))
+        self._record_waiting(demand, allocation.grants.get(request.key), draft.decision.profiling)
         if key in frozen:
             shortage = replace(draft.decision.shortage, nomination=frozen[key])
             return draft.block_for_capacity(NO_CAPACITY).update(shortage=shortage).decision
@@ -452,17 +477,7 @@ class _SchedulingCycle:
         uid = demand.record.uid
         spec = demand.spec
         pods = self._pods.by_owner[uid]
-        is_trusted = self._scheduler.trust_spec_priority
-        rank = Rank(
-            priority=spec.priority,
-            tenant="" if is_trusted else demand.key[0],
-            priority_class=PriorityClass() if is_trusted else self._get_priority_class(spec),
-            pod_priority=demand.constraints.priority,
-            created=demand.record.created,
-            preempts=spec.preemption is Preemption.LOWER_PRIORITY,
-            preemption_failures=self._cluster.preemption_failures.get(uid, {}),
-            is_queued=QUEUED in self._cluster.rejections.get(uid, ()),
-        )
+        rank = self._build_rank(demand.record, spec, demand.constraints)
         serving = [pod for pod in pods if pod.serving]
         admitted = {pod.replica for pod in serving if not pod.gated}
         holdings = Holdings(
@@ -481,6 +496,21 @@ class _SchedulingCycle:
         compute_memory = partial(self._cache.get_host_memory, demand)
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
 
+    def _build_rank(self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints) -> Rank:
+        # The device of an exiting profiling pod may be the one that the ensemble needs.
+        frees_device = record.uid in self._pods.exiting_profilers
+        is_trusted = self._scheduler.trust_spec_priority
+        return Rank(
+            priority=spec.priority,
+            tenant="" if is_trusted else record.namespace,
+            priority_class=PriorityClass() if is_trusted else self._get_priority_class(spec),
+            pod_priority=constraints.priority,
+            created=record.created,
+            preempts=spec.preemption is Preemption.LOWER_PRIORITY and not frees_device,
+            preemption_failures=self._cluster.preemption_failures.get(record.uid, {}),
+            is_queued=QUEUED in self._cluster.rejections.get(record.uid, ()),
+        )
+
     def _get_priority_class(self, spec: EnsembleSpec) -> PriorityClass:
         """Return the PriorityClass of an ensemble's pods. One that is unknown preempts nothing."""
         name = spec.placement.priority_class_name
@@ -496,13 +526,16 @@ class _SchedulingCycle:
         table: ProfileTable,
     ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
         """Return the profiles that block planning, and the same plus those to measure ahead on pool nodes."""
-        pairs = self._find_free_pairs(record, spec, constraints)
+        pairs = self._list_free_pair_types(record, spec, constraints)
 
         def find_missing(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
             return find_missing_profiles(spec, digests, devices, table, self._cluster, record.namespace, pairs)
 
         waiting, served = self._cache.ensembles[record.uid].is_waiting, is_servable(spec, offer)
-        ahead = profiles_for_scale_up(offer, find_missing, waiting=waiting) if waiting or not served else ()
+        ahead: tuple[MissingProfile, ...] = ()
+        if offer.ahead and (waiting or not served):
+            dry_types = self._offers.find_dry_types(constraints, self._find_avoided_nodes(record.uid))
+            ahead = profiles_for_scale_up(offer, find_missing, dry_types, waiting=waiting)
         needed = find_missing(offer.kinds) if served else (*find_missing(offer.kinds), *ahead)
         return needed, tuple({one.key: one for one in (*needed, *ahead)}.values())
 
@@ -539,7 +572,7 @@ class _SchedulingCycle:
             holding = cancel_failed_moves(holding, pods, faults, pod_revision, spec_revision)
         held = self._drop_unusable(record.namespace, holding.replicas)
         recovered = {} if is_granted else held  # the cache already covers granted replicas
-        avoid = find_avoided_nodes(record.uid, self._cluster, self._pods, self._inventory.nodes)
+        avoid = self._find_avoided_nodes(record.uid)
         seen = self._cluster.state.reached.get(record.uid, ())
         reached, ratios_drifted = find_stage_ratios(pods, spec_revision, held, seen)
         return Demand(
@@ -583,6 +616,9 @@ class _SchedulingCycle:
             if not any((d.node, d.name) in self._pods.stuck_slots or d.gpu_slot in unclaimable for d in replica.devices)
         }
 
+    def _find_avoided_nodes(self, uid: str) -> frozenset[str]:
+        return find_avoided_nodes(uid, self._cluster, self._pods, self._inventory.nodes)
+
     def _find_unavailable_nodes(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Return the nodes of these pods that are deleted or NotReady."""
         nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
@@ -603,11 +639,11 @@ class _SchedulingCycle:
         self._cache.ensembles[demand.record.uid].store_replicas(demand.spec_revision, replicas)
         return draft.update(placement=replace(draft.decision.placement, plans=plans), shortage=Shortage())
 
-    def _record_waiting(self, demand: Demand, grant: Grant | None) -> None:
-        """Record whether an ensemble waits. The next cycle then profiles it on the types that only node pools have."""
+    def _record_waiting(self, demand: Demand, grant: Grant | None, profiling: ProfilingDecision) -> None:
+        """Record whether an ensemble waits. The next cycle then profiles it on other types, even on new nodes."""
         memory, waiting = self._cache.ensembles[demand.record.uid], grant is not None and grant.waiting is not None
         if waiting and not memory.is_waiting:
-            self._needs_cycle |= bool(self._offers.get(demand.spec, demand.constraints).ahead)
+            self._needs_cycle |= bool(profiling.missing or self._offers.get(demand.spec, demand.constraints).ahead)
         memory.is_waiting = waiting
 
     def _apply_grant(self, draft: Decision, demand: Demand, grant: Grant) -> Decision:
@@ -635,58 +671,61 @@ class _SchedulingCycle:
         )
         return replace(draft, placement=placement, shortage=shortage)
 
-    def _assign_profiling_devices(self, left: Ledger) -> None:
-        """Assign a free device, if there is one, to each missing profile."""
-        missing = (profile for decision in self._decisions.values() for profile in decision.profiling.missing)
-        assigner = ProfilingDevices(left, missing, self._pods.list_released_devices())
-        constraints: dict[ObjectKey, NodeConstraints] = {}
-        for key, decision in self._decisions.items():
-            if not (decision.profiling.missing or decision.profiling.background):
-                continue
-            spec = self._cache.parse_spec(self._cluster.state.ensembles[key])
-            if isinstance(spec, InvalidSpec) or spec.devices.simulated:
-                continue
-            constraints[key] = self._build_constraints(key, spec)
-            kinds = self._offers.get(spec, constraints[key]).kinds
-            assigned = (assigner.assign(key[0], one, kinds, constraints[key]) for one in decision.profiling.missing)
-            self._update_profiling(key, missing=tuple(assigned))
-        self._assign_background_device(assigner, constraints)
+    def _build_profiling_demand(self, key: ObjectKey, decision: Decision) -> ProfilingDemand | None:
+        """Return None if the ensemble has nothing to profile."""
+        if not (decision.profiling.missing or decision.profiling.background):
+            return None
+        record = self._cluster.state.ensembles[key]
+        spec = self._cache.parse_spec(record)
+        if isinstance(spec, InvalidSpec) or spec.devices.simulated:
+            return None
+        constraints = self._add_quota(record.namespace, self._build_constraints(key, spec))
+        rank = self._build_rank(record, spec, constraints)
+        return ProfilingDemand(
+            key="/".join(key),
+            profiling=decision.profiling,
+            rank=replace(rank, preempts=False) if spec.mode is Mode.PLAN_ONLY else rank,
+            constraints=constraints,
+            avoided_nodes=self._find_avoided_nodes(record.uid),
+            injected=self._pods.injected[record.namespace],
+            pods=self._cluster.managed_pods.get(record.namespace, {}),
+            is_blocked=decision.blocker is not None,
+            is_waiting=self._cache.ensembles[record.uid].is_waiting,
+            has_serving_pods=any(pod.serving for pod in self._pods.by_owner[record.uid]),
+        )
 
-    def _assign_background_device(
-        self, assigner: ProfilingDevices, constraints: Mapping[ObjectKey, NodeConstraints]
-    ) -> None:
-        """Assign a spare device to one background profile. They are measured one at a time."""
-        pending = [
-            (key, profile)
-            for key in constraints
-            for profile in self._decisions[key].profiling.background
-            if profile.last_error is None
-        ]
-        is_profiling = any(profile.measuring for _, profile in pending)
-        if is_profiling:
-            return
-        for key, profile in pending:
-            device = assigner.spare(profile.key, constraints[key])
-            if device is not None:
-                before = self._decisions[key].profiling.background
-                background = (replace(other, device=device) if other is profile else other for other in before)
-                self._update_profiling(key, background=tuple(background))
-                return
+    def _complete_profiling(self, key: ObjectKey, decision: Decision, allocation: Allocation) -> Decision:
+        """Return a decision with the devices of its profiling pods, and record whether profiling has stalled."""
+        uid = self._cluster.state.ensembles[key].uid
+        memory = self._cache.ensembles[uid]
+        was_stalled, memory.is_profiling_stalled = memory.is_profiling_stalled, False
+        demand = self._profiling_demands.get(key)
+        if demand is None:
+            return decision
+        if (grant := allocation.grants.get(demand.key)) is not None:
+            decision = apply_profiler_grant(decision, grant)
+        missing = tuple(
+            replace(one, needs_gpu_node=needs_gpu_node(allocation.left, demand.constraints))
+            if one.is_transform
+            else one
+            for one in decision.profiling.missing
+        )
+        awaits_device = decision.shortage.nomination is not None or uid in self._pods.exiting_profilers
+        memory.is_profiling_stalled = not awaits_device and not any(profile.is_advancing for profile in missing)
+        self._needs_cycle |= memory.is_profiling_stalled and not was_stalled and demand.is_blocked
+        quota_note = describe_exhausted_quota(demand.constraints)
+        return replace(decision, profiling=replace(decision.profiling, missing=missing, quota_note=quota_note))
 
-    def _update_profiling(self, key: ObjectKey, **fields: Any) -> None:
-        decision = self._decisions[key]
-        self._decisions[key] = replace(decision, profiling=replace(decision.profiling, **fields))
-
-    def _find_free_pairs(
+    def _list_free_pair_types(
         self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints
-    ) -> dict[str, DevicePair]:
-        """Return the device pairs that are free for profiling, or that this ensemble is profiling on."""
+    ) -> set[str]:
+        """Return the types of the pairs that are free for profiling, or that this ensemble is profiling on."""
         if spec.devices.simulated or not any(member.partition for member in spec.members):
-            return {}
+            return set()
         left = self._capacity.clone()
         own = {(d.node, d.name) for pod in self._pods.by_owner[record.uid] if not pod.serving for d in pod.devices}
         left.claim(d for d in self._pods.held_devices if (d.node, d.name) not in own)
-        return find_free_pairs(left, constraints)
+        return list_free_pair_types(left, constraints)
 
     def _build_constraints(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""

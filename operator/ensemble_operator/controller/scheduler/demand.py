@@ -24,6 +24,7 @@ from ensemble_operator.controller.scheduler.request import (
     Holdings,
     HostResources,
     MovePolicy,
+    ProfilerRequest,
     Rank,
     Replica,
     ReplicaDemand,
@@ -406,7 +407,11 @@ def _resolve_device(device: Device, actual_nodes: Mapping[str, str]) -> Device:
 
 
 def allocate_rolling(
-    requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]], capacity: Ledger, solve: Solve, taken: Iterable[Device]
+    requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]],
+    capacity: Ledger,
+    solve: Solve,
+    taken: Iterable[Device],
+    profilers: Sequence[ProfilerRequest],
 ) -> tuple[Allocation, dict[ObjectKey, Nomination | None]]:
     """Allocate devices, with surge for rollouts.
 
@@ -433,7 +438,7 @@ def allocate_rolling(
             for key, (demand, request) in requests.items()
             if key not in frozen
         ]
-        allocation = allocate(attempt, capacity, solve, _busy_devices(attempt, managed))
+        allocation = allocate(attempt, capacity, solve, _busy_devices(attempt, managed), profilers)
         unplaced = {
             key
             for key, (demand, request) in requests.items()

@@ -13,7 +13,7 @@ from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, Offer, device_class, sum_offers
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
-from ensemble_operator.inventory.cpu import MILLIS
+from ensemble_operator.inventory.cpu import MILLIS, is_cpu_type
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner import Plan, PlanMember, Problem
@@ -27,7 +27,6 @@ Solve = Callable[[Problem], Plan]
 FitCheck = Callable[[Counter[DeviceClass]], bool]
 """Checks that a choice of devices also has the host cores that it needs."""
 
-_CPU_TYPE_PREFIX = "cpu-"
 _NodeRank = tuple[bool, tuple[int, int], int]
 
 ZONE = "topology.kubernetes.io/zone"
@@ -117,13 +116,13 @@ def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> De
 
 
 def _with_cpu_profiles(member: PlanMember) -> PlanMember:
-    profiles = {type_: profile for type_, profile in member.profiles.items() if type_.startswith(_CPU_TYPE_PREFIX)}
+    profiles = {type_: profile for type_, profile in member.profiles.items() if is_cpu_type(type_)}
     return replace(member, profiles=profiles, pairs={})
 
 
 def _without_cpu_profiles(member: PlanMember) -> PlanMember:
-    profiles = {type_: profile for type_, profile in member.profiles.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
-    pairs = {type_: profile for type_, profile in member.pairs.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
+    profiles = {type_: profile for type_, profile in member.profiles.items() if not is_cpu_type(type_)}
+    pairs = {type_: profile for type_, profile in member.pairs.items() if not is_cpu_type(type_)}
     return replace(member, profiles=profiles, pairs=pairs)
 
 
@@ -242,7 +241,7 @@ def _place_on_offers(
         best = max(placed.score for _, placed in found)
         near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR_BEST
         near = [(node, placed) for node, placed in found if placed.score >= near_enough * best]
-        return min(near, key=lambda f: (ranking(f[0]), _count_devices(offers[f[0]]) - len(f[1].devices), f[0]))[1]
+        return min(near, key=lambda f: (ranking(f[0]), _count_devices(single[f[0]]) - len(f[1].devices), f[0]))[1]
     total = sum_offers(offers.values())
     speeds = _relative_speeds(request.members, total)
     for choice in _device_choices(request, total, speeds, partial(_fits_offer, request, total)):
@@ -601,6 +600,8 @@ def _place_on_free(
     offers = ledger.offers_for_new_pod(request)
 
     def attempt(single: _Offers, several: _Offers) -> ReplicaPlacement:
+        if request.demand.is_profiler:  # it is one pod
+            several = {}
         placed = _place_on_offers(request, ledger, single, several, siblings, running, solve)
         if not has_cpu_pod_on_gpu_node(request, ledger, placed):
             return placed

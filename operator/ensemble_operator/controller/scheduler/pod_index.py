@@ -54,14 +54,6 @@ class PodIndex:
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""
 
-    def list_released_devices(self) -> list[Device]:
-        """Return the devices that exiting profiling pods are about to free. A stuck pod may never free its own."""
-        devices: list[Device] = []
-        for profilers in self.exiting_profilers.values():
-            for pod in profilers:
-                devices += pod.devices
-        return [device for device in devices if (device.node, device.name) not in self.stuck_slots]
-
 
 def _is_exiting_profiler(pod: ManagedPod) -> bool:
     """Return whether a profiling pod has finished or was deleted. The kubelet frees its devices seconds later."""

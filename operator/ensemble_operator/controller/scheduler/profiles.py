@@ -1,12 +1,11 @@
-"""Finds the device types that each ensemble may use, the profiles that it lacks, and devices to measure them on."""
+"""Finds the device types that each ensemble may use, and the profiles that it lacks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 
-from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import (
     Candidate,
@@ -14,7 +13,6 @@ from ensemble_operator.controller.decision import (
     DeviceSupply,
     InvalidSpec,
     MissingProfile,
-    ObjectKey,
     ProfileKey,
     RolloutDecision,
 )
@@ -22,22 +20,23 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, awaited_po
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import sample_devices
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
-from ensemble_operator.inventory.cpu import MILLIS
+from ensemble_operator.inventory.cpu import MILLIS, is_cpu_type
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.simulated import build_simulated_devices
 from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.objects import make_profiling_name
-from ensemble_operator.manifests.profiling import RowSize, hash_profiling_inputs, is_measured, lacks_row_size
-from ensemble_operator.manifests.resources import TORCH_BYTES
-from ensemble_operator.manifests.transform_profiling import PROFILER_RESOURCES
-from ensemble_operator.planner.variants.partitioning import pair_type, possible_pair_types
+from ensemble_operator.manifests.profiling import (
+    GPU_PROFILER_BYTES,
+    RowSize,
+    hash_profiling_inputs,
+    is_measured,
+    lacks_row_size,
+)
+from ensemble_operator.planner.variants.partitioning import is_pair, pair_type, possible_pair_types
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 
-DevicePair = tuple[Device, Device]
-"""Two devices of one node, the GPU first."""
 _FindMissing = Callable[[tuple[Device, ...]], tuple[MissingProfile, ...]]
 """Returns the profiles that an ensemble lacks for these devices."""
 
@@ -73,6 +72,14 @@ class DeviceCatalog:
         if constraints.key not in self._known:
             self._known[constraints.key] = self._compute(constraints)
         return self._known[constraints.key]
+
+    def find_dry_types(self, constraints: NodeConstraints, avoided_nodes: Collection[str]) -> set[str]:
+        """Return the device types that only avoided planned nodes would provide."""
+        if not avoided_nodes:
+            return set()
+        others = Inventory(tuple(node for node in self._planned.nodes if node.name not in avoided_nodes))
+        types = {device.type for device in sample_devices(self._planned, constraints, self._capacity)}
+        return types - {device.type for device in sample_devices(others, constraints, self._capacity)}
 
     def _compute(self, constraints: NodeConstraints) -> AvailableDevices:
         open_nodes = [
@@ -147,127 +154,78 @@ def find_missing_profiles(
         table: The profiles of its namespace.
         pairs: The pair types that are free or being profiled.
     """
-    failures, pods = cluster.profiling_failures.get(namespace, {}), cluster.managed_pods.get(namespace, {})
     found: dict[ProfileKey, MissingProfile] = {}
     for member in spec.members:
         digest = digests.get(member.name)
-        kinds = spec.get_device_kinds(member)
-        usable = [device for device in devices if device.kind in kinds]
-        split = [type_ for type_ in possible_pair_types(usable) if type_ in pairs and member.partition is not None]
-        wholes = ((device.type, None) for device in usable)
-        for type_, partition in (*wholes, *((type_, member.partition) for type_ in split)):
-            profile = table.get(digest, type_, member.precision.value, partition) if digest else None
-            if profile is None or not any(p.batch_size in member.batch_sizes for p in profile.points):
-                key = (digest or member.model.uri, type_, member.precision.value, partition)
-                name = make_profiling_name(key, hash_profiling_inputs(spec, member))
-                pod = pods.get(name)
-                pool = awaited_pool(pod) if pod is not None else None
-                problem = pod.problem if pod is not None and pool is None else None
-                one = MissingProfile(
-                    key, member.name, None, failures.get(name), pod is not None, problem, pool, pod=name
-                )
-                found.setdefault(key, one)
+        keys = _list_profile_keys(spec, member, digest or member.model.uri, devices, pairs)
+        lacking = [key for key in keys if digest is None or not _has_usable_profile(table, key, member)]
+        for key in lacking:
+            name = make_profiling_name(key, hash_profiling_inputs(spec, member))
+            missing = MissingProfile(key, member.name, None, pod=name, is_essential=len(lacking) == len(keys))
+            found.setdefault(key, _add_pod_state(missing, cluster, namespace))
     return tuple(found.values())
 
 
-def find_free_pairs(left: Ledger, constraints: NodeConstraints) -> dict[str, DevicePair]:
-    """Return the first free pair of each type on existing nodes, leaving a host core for the GPU."""
-    found: dict[str, DevicePair] = {}
-    for name, node in sorted(left.nodes.items()):
+def _list_profile_keys(
+    spec: EnsembleSpec, member: MemberSpec, model: str, devices: Iterable[Device], pairs: Container[str]
+) -> list[ProfileKey]:
+    kinds = spec.get_device_kinds(member)
+    usable = [device for device in devices if device.kind in kinds]
+    precision = member.precision.value
+    keys: list[ProfileKey] = [(model, device.type, precision, None) for device in usable]
+    if member.partition is not None:
+        keys += [(model, type_, precision, member.partition) for type_ in possible_pair_types(usable) if type_ in pairs]
+    return keys
+
+
+def _has_usable_profile(table: ProfileTable, key: ProfileKey, member: MemberSpec) -> bool:
+    profile = table.get(*key)
+    return profile is not None and any(point.batch_size in member.batch_sizes for point in profile.points)
+
+
+def _add_pod_state(missing: MissingProfile, cluster: ClusterIndex, namespace: str) -> MissingProfile:
+    missing = replace(missing, last_error=cluster.profiling_failures.get(namespace, {}).get(missing.pod))
+    pod = cluster.managed_pods.get(namespace, {}).get(missing.pod)
+    if pod is None:
+        return missing
+    pool = awaited_pool(pod)
+    return replace(missing, measuring=True, problem=pod.problem if pool is None else None, awaited_pool=pool)
+
+
+def list_free_pair_types(left: Ledger, constraints: NodeConstraints) -> set[str]:
+    """Return the types of the pairs that are free on existing nodes, leaving a host core for the GPU."""
+    types: set[str] = set()
+    host_millis = MILLIS if DeviceKind.GPU in constraints.kinds else 0
+    for name, node in left.nodes.items():
         if node.pool is not None or explain_unschedulable(node, constraints) is not None:
             continue
-        kinds = left.count_free(
-            name, constraints, MILLIS if DeviceKind.GPU in constraints.kinds else 0, GPU_CELL_BYTES + TORCH_BYTES
-        )
-        some = {kind: min(count, 1 if kind.kind is DeviceKind.GPU else 2) for kind, count in kinds.items()}
-        here = left.pick(name, some, constraints)
-        cores = [device for device in here if device.kind is DeviceKind.CPU]
-        gpus = [device for device in here if device.kind is not DeviceKind.CPU]
-        for first, second in zip(gpus, cores[:1] * len(gpus), strict=False) if gpus else pairwise(cores):
-            found.setdefault(pair_type(first.type, second.type), (first, second))
-    return found
+        free = left.count_free(name, constraints, host_millis, GPU_PROFILER_BYTES)
+        gpu_types = [kind.type for kind in free if kind.kind is not DeviceKind.CPU]
+        for cores in (kind for kind in free if kind.kind is DeviceKind.CPU):
+            types.update(pair_type(gpu_type, cores.type) for gpu_type in gpu_types)
+            if not gpu_types and free[cores] >= 2:
+                types.add(pair_type(cores.type, cores.type))
+    return types
 
 
-class ProfilingDevices:
-    """Assigns free devices to profiling pods, one to one."""
+def should_wait_for_profiles(needed: Sequence[MissingProfile], offer: AvailableDevices, *, is_stalled: bool) -> bool:
+    """Return whether a new ensemble waits for more profiles, instead of starting with those that it has.
 
-    def __init__(self, left: Ledger, missing: Iterable[MissingProfile], released: Iterable[Device]) -> None:
-        """Prepare the assignments of one cycle.
-
-        Args:
-            left: The devices that are neither allocated nor reserved.
-            missing: The missing profiles of all ensembles.
-            released: The devices of profiling pods that have finished, but have not freed them yet.
-        """
-        self._left = left.clone()
-        running = (one for one in missing if one.measuring and one.problem is None)
-        self._busy_types = {one.key[1] for one in running if not one.is_transform}
-        """The device types on which a profiling pod runs or starts, and which therefore become free soon."""
-        self._busy_types.update(device.type for device in released)
-        self._chosen: dict[ObjectKey, Device] = {}
-        self._pairs: dict[ObjectKey, DevicePair] = {}
-
-    def assign(
-        self, namespace: str, missing: MissingProfile, samples: Iterable[Device], constraints: NodeConstraints
-    ) -> MissingProfile:
-        """Return a missing profile with the device or the pair to measure it on, if one is free."""
-        if missing.is_transform:
-            return replace(missing, needs_gpu_node=constraints.can_use_gpus and not self._has_cpu_node(constraints))
-        pod_key = namespace, missing.pod
-        device = self.device_for(pod_key, missing.key, samples, constraints)
-        pair = None if device else self.pair_for(pod_key, missing.key, constraints)
-        return replace(missing, device=device) if pair is None else replace(missing, device=pair[0], second=pair[1])
-
-    def _has_cpu_node(self, constraints: NodeConstraints) -> bool:
-        """Return whether a node has capacity for the transforms' profiling pod, and admits it without a GPU."""
-        return any(
-            self._left.can_add_pod(name, PROFILER_RESOURCES.cpu_millis, PROFILER_RESOURCES.memory_bytes)
-            for name, node in self._left.nodes.items()
-            if explain_unschedulable(node, constraints) is None and not constraints.requires_gpu(node)
-        )
-
-    def device_for(
-        self, pod_key: ObjectKey, key: ProfileKey, samples: Iterable[Device], constraints: NodeConstraints
-    ) -> Device | None:
-        """Return the device for a profiling pod, or None if none is free.
-
-        `samples` holds one device of each class that the ensemble may use.
-        """
-        if pod_key not in self._chosen and (device := self._free(key[1], constraints)) is not None:
-            self._left.take([device])
-            self._chosen[pod_key] = device
-            self._busy_types.add(device.type)
-        if key[1] in self._busy_types:  # a pod that is pinned to a full node would miss the device that becomes free
-            return self._chosen.get(pod_key)
-        # Pods rarely request all the memory of their cores, so kube-scheduler may still find capacity.
-        return next((d for d in samples if d.type == key[1] and d.kind is DeviceKind.CPU), None)
-
-    def spare(self, key: ProfileKey, constraints: NodeConstraints) -> Device | None:
-        """Return a free device of an existing node for background profiling, or None."""
-        device = self._free(key[1], replace(constraints, priority=None))
-        return device if device is not None and not device.awaits else None
-
-    def pair_for(self, pod_key: ObjectKey, key: ProfileKey, constraints: NodeConstraints) -> DevicePair | None:
-        """Return the device pair for a profiling pod, or None if none is free or the profile is not for a pair."""
-        if pod_key not in self._pairs and (pair := find_free_pairs(self._left, constraints).get(key[1])) is not None:
-            self._left.take(pair)
-            self._pairs[pod_key] = pair
-        return self._pairs.get(pod_key)
-
-    def _free(self, kind: str, constraints: NodeConstraints) -> Device | None:
-        # Preempt or scale up for profiling only if no existing node has a free device.
-        if constraints.priority is not None:
-            device = self._free(kind, replace(constraints, priority=None))
-            if device is not None and not device.awaits:
-                return device
-        nodes = self._left.nodes.values()
-        for node in sorted(nodes, key=lambda node: (node.pool is not None, constraints.requires_gpu(node), node.name)):
-            name = node.name
-            if explain_unschedulable(node, constraints) is None:
-                of_kind = {k: 1 for k in self._left.count_free(name, constraints) if k.type == kind}
-                for device in self._left.pick(name, of_kind, constraints):
-                    return device
-        return None
+    It starts once all members are profiled on one device type. It waits only for a GPU instead of a CPU, and for a
+    pair, and only while these are being measured.
+    """
+    pending = [profile.device_type for profile in needed if profile.last_error is None]
+    if not pending:
+        return False
+    if any(profile.is_essential for profile in needed):
+        return True
+    if is_stalled:
+        return False
+    if any(map(is_pair, pending)):
+        return True
+    complete = {device.type for device in offer.kinds} - {profile.device_type for profile in needed}
+    awaits_gpu = not all(map(is_cpu_type, pending))
+    return all(map(is_cpu_type, complete)) if awaits_gpu else not complete
 
 
 def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
@@ -277,15 +235,24 @@ def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
 
 
 def profiles_for_scale_up(
-    offer: AvailableDevices, find_missing: _FindMissing, *, waiting: bool
+    offer: AvailableDevices, find_missing: _FindMissing, dry_types: Container[str], *, waiting: bool
 ) -> tuple[MissingProfile, ...]:
     """Return the profiles to measure on planned nodes. Each costs a node, so take one type at a time, cheapest first.
 
-    If the ensemble is `waiting`, it fits on none of the profiled types, so the next type is tried.
+    Args:
+        dry_types: The types whose pools have all failed to scale up. They come last.
+        waiting: Whether the ensemble fits on none of the profiled types, so that the next type is tried.
     """
+    missing_by_type = {device.type: find_missing((device,)) for device in offer.ahead}
+
+    def rank_type(device: Device) -> tuple[bool, bool, float, str]:
+        # A pod keeps waiting for its pool, even when a cheaper pool is due for another attempt.
+        has_pod = any(missing.measuring for missing in missing_by_type[device.type])
+        return device.type in dry_types, not has_pod, device.price, device.type
+
     failed: tuple[MissingProfile, ...] = ()
-    for device in sorted(offer.ahead, key=lambda device: (device.price, device.type)):
-        found = find_missing((device,))
+    for device in sorted(offer.ahead, key=rank_type):
+        found = missing_by_type[device.type]
         if any(missing.last_error is None for missing in found):
             return found
         if not found and not waiting:

@@ -105,9 +105,9 @@ class NodeRejections:
 
 
 def is_rejected(pod: ManagedPod) -> bool:
-    """Return whether a serving pod is unschedulable on its node, or failed kubelet admission."""
+    """Return whether a pod is unschedulable on its node, or failed kubelet admission."""
     reason = (pod.problem or "").partition(":")[0]
-    if pod.deleting or pod.labels.get(labels.COMPONENT) != labels.SERVING:
+    if pod.deleting:
         return False
     if not pod.node:
         return reason == "Unschedulable" and awaited_pool(pod) is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -99,6 +100,8 @@ class ReplicaDemand:
     """With sharing: the recent peak of rows per second over all replicas, or None while it is unknown."""
     gpu_processes: int = 1
     """With sharing: the number of processes, and so of CUDA contexts, that a replica has on its GPU."""
+    is_profiler: bool = False
+    """Whether it stands for a profiling pod, which needs whole devices on one node."""
 
     @property
     def replicas(self) -> int:
@@ -245,6 +248,31 @@ class DeviceRequest:
     def with_max_devices(self, max_devices: int) -> DeviceRequest:
         """Return the request with another limit of devices per replica."""
         return replace(self, demand=replace(self.demand, max_devices=max_devices))
+
+
+class Urgency(Enum):
+    """What depends on a profile."""
+
+    BLOCKING = auto()
+    """An ensemble cannot start, change or grow without it."""
+    OPTIONAL = auto()
+    """It would let an ensemble that fits use another device type."""
+    BACKGROUND = auto()
+    """See `ProfilingDecision.background`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilerRequest:
+    """An ensemble's request for the devices of one profiling pod."""
+
+    pod: str
+    request: DeviceRequest
+    """Its `key` and `rank` are those of the ensemble."""
+    urgency: Urgency
+    may_displace: bool = False
+    """Whether the ensemble has no other way to be planned, so that replicas of others may have to give way."""
+    is_move: bool = False
+    """Whether the pod exists, and waits for one of the avoided nodes. It stays there if no other node fits."""
 
 
 def rank_requests(requests: Iterable[DeviceRequest]) -> list[DeviceRequest]:

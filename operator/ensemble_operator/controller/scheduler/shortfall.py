@@ -9,6 +9,7 @@ from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, O
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
+from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.planner import PlanMember
 from ensemble_runtime.config import DeviceKind
@@ -113,6 +114,12 @@ def _has_only_foreign_gpus(node: Node, constraints: NodeConstraints) -> bool:
     """Return whether the ensemble could use the node's GPUs, if other workloads did not hold all of them."""
     occupied = sum(len(occupant.devices) for occupant in node.occupants)
     return DeviceKind.GPU in constraints.kinds and node.foreign_gpus > 0 and len(node.devices) <= occupied
+
+
+def describe_exhausted_quota(constraints: NodeConstraints) -> str:
+    """Return a clause with the namespace's remaining quota if that lacks a GPU or a CPU device, or an empty string."""
+    lacks_cores = constraints.millis is not None and constraints.millis < MILLIS * constraints.cores_per_device
+    return _describe_quota(constraints) if lacks_cores or 0 in constraints.gpu_quotas.values() else ""
 
 
 def _describe_quota(constraints: NodeConstraints) -> str:

@@ -15,10 +15,11 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import TRANSFORMS, ClusterIndex, MissingProfile
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.scheduler.demand import Demand, compute_pod_overhead, get_device_limit
-from ensemble_operator.inventory.constraints import explain_unschedulable
+from ensemble_operator.controller.scheduler.ledger import Ledger
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, MILLIS, compute_pod_millis, count_cores
 from ensemble_operator.inventory.node import Node
-from ensemble_operator.manifests.transform_profiling import make_transform_pod_name
+from ensemble_operator.manifests.transform_profiling import PROFILER_RESOURCES, make_transform_pod_name
 from ensemble_operator.manifests.transforms import find_transform_profile, get_transform_key
 from ensemble_operator.planner import Problem, TransformStage
 from ensemble_operator.profiles.table import ProfileTable
@@ -48,6 +49,16 @@ def find_missing_transform_profile(
         pod=name,
     )
     return (missing,)
+
+
+def needs_gpu_node(left: Ledger, constraints: NodeConstraints) -> bool:
+    """Return whether the transforms' profiling pod must tolerate the GPU taint. kube-scheduler chooses its node."""
+    has_cpu_node = any(
+        left.can_add_pod(name, PROFILER_RESOURCES.cpu_millis, PROFILER_RESOURCES.memory_bytes)
+        for name, node in left.nodes.items()
+        if explain_unschedulable(node, constraints) is None and not constraints.requires_gpu(node)
+    )
+    return constraints.can_use_gpus and not has_cpu_node
 
 
 def assign_transform_cores(

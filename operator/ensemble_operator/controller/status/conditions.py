@@ -389,12 +389,24 @@ def _profiled_condition(decision: Decision) -> Condition:
     if stuck:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
         return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
-    waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.profiling.missing)
-    if not any(m.can_start or m.measuring for m in decision.profiling.missing):
-        return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to profile {waits}")
-    if awaited := _describe_profiling_wait(decision):
-        return Condition(kind, "False", "AwaitingNodes", awaited)
-    return Condition(kind, "False", "Profiling", f"profiling {waits}")
+    return _pending_profiles_condition(decision)
+
+
+def _pending_profiles_condition(decision: Decision) -> Condition:
+    """Return the Profiled condition of an ensemble whose missing profiles have had no error."""
+    kind = ConditionType.PROFILED
+    missing = decision.profiling.missing
+    names = ", ".join(f"{profile.member} on {profile.device_type}" for profile in missing)
+    nomination = decision.shortage.nomination
+    is_preempting = nomination is not None and nomination.profiling_pod is not None
+    if is_preempting or any(profile.can_start or profile.measuring for profile in missing):
+        if awaited := _describe_profiling_wait(decision):
+            return Condition(kind, "False", "AwaitingNodes", awaited)
+        return Condition(kind, "False", "Profiling", f"profiling {names}")
+    if decision.placement.plans and decision.blocker is None and decision.shortage.message is None:
+        return Condition(kind, "True", "Measured", f"not needed, and left until a device is free: {names}")
+    message = f"no device is free to profile {names}{decision.profiling.quota_note}"
+    return Condition(kind, "False", "NoDeviceToMeasureOn", message)
 
 
 def _get_failure_reason(failed: MissingProfile) -> str:

@@ -72,6 +72,12 @@ def is_pair(type_: str) -> bool:
     return ":cpu-" in type_
 
 
+def split_pair_type(type_: str) -> tuple[str, ...]:
+    """Return the types of the two devices of a pair, or else only the type itself."""
+    first, _, second = type_.rpartition(":")
+    return (first, second) if is_pair(type_) else (type_,)
+
+
 def pair_types(devices: Sequence[Device]) -> tuple[str, ...]:
     """Return the types of the pairs that these devices form."""
     types = [pair_type(first.type, second.type) for first, second in _form_pairs(devices)]

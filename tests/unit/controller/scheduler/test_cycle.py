@@ -157,7 +157,7 @@ def test_cpu_profiling_prefers_a_node_with_free_cores(scheduler):
     (missing,) = decide_on(scheduler, taken, body, known, first, second, *pods).profiling.missing
     assert missing.device.node == "second"
     (crowded,) = decide_on(scheduler, taken, body, known, first, *pods).profiling.missing
-    assert crowded.device.node == "first"  # kube-scheduler decides
+    assert crowded.device is None
 
 
 def test_cpu_profiling_waits_for_the_cores_of_other_profiling_pods(scheduler):

@@ -49,7 +49,7 @@ def test_only_kubelet_admission_errors_count_immediately():
     assert not NodeRejections().update([pod(problem="ErrImagePull: no such image", node="x")], 9.0)
     measuring = NodeRejections()
     measuring.update([pod(component="profiler")], 0.0)
-    assert not measuring.update([pod(component="profiler")], 9.0)
+    assert measuring.update([pod(component="profiler")], 9.0).keys() == {("e", "x")}
 
 
 def test_admission_failure_between_updates_counts_once():

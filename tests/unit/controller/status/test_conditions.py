@@ -232,7 +232,7 @@ def test_status_respects_the_crd_size_limits():
             ("False", "Profiling"),
         ),
         (
-            build_decision(missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None),)),
+            build_decision(plans={}, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None),)),
             "Profiled",
             ("False", "NoDeviceToMeasureOn"),
         ),

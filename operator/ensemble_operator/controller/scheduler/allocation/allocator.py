@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A device is booked once. All bookings go through one `Snapshot`.
+- A device is booked once, whether for a serving or a profiling pod. All bookings go through one `Snapshot`.
 - A replica keeps its devices unless a higher-priority ensemble with preemption enabled fits nowhere else. Even then it
   is only nominated as a victim, and keeps them until its pods terminate.
 - A replica that lost devices and finds no others is stranded, and its remaining pods are kept.
@@ -13,11 +13,13 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ensemble_operator.controller.scheduler.allocation.consolidation import consolidate
 from ensemble_operator.controller.scheduler.allocation.moves import Mover, mark_replaceable
+from ensemble_operator.controller.scheduler.allocation.profilers import ProfilerPlacer
 from ensemble_operator.controller.scheduler.allocation.replicas import ReplicaPlacer
 from ensemble_operator.controller.scheduler.allocation.running import claim_held_devices, claim_released_shares
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
@@ -26,7 +28,7 @@ from ensemble_operator.controller.scheduler.allocation.turns import list_turns
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve
-from ensemble_operator.controller.scheduler.request import DeviceRequest, rank_requests
+from ensemble_operator.controller.scheduler.request import DeviceRequest, ProfilerRequest, rank_requests
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 
@@ -42,7 +44,11 @@ class Allocation:
 
 
 def allocate(
-    requests: Iterable[DeviceRequest], inventory: Inventory | Ledger, solve: Solve, busy: Iterable[Device] = ()
+    requests: Iterable[DeviceRequest],
+    inventory: Inventory | Ledger,
+    solve: Solve,
+    busy: Iterable[Device] = (),
+    profilers: Iterable[ProfilerRequest] = (),
 ) -> Allocation:
     """Allocate devices. The result does not depend on the order of the requests.
 
@@ -50,11 +56,12 @@ def allocate(
         requests: One per ensemble. Suspended and deleted ensembles are absent and hold nothing.
         inventory: All devices, including those of the operator's pods, or a ledger of them, which is not modified.
         busy: Devices of the operator's other pods, such as profiling or terminating ones.
+        profilers: The profiling pods that need devices. Their ensembles get a grant even without a request.
     """
     capacity = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
     busy = tuple(busy)
     snapshot = Snapshot.create(capacity, solve, busy)
-    states = [EnsembleState(request) for request in rank_requests(requests)]
+    states = _rank_ensembles(requests, profilers)
     serving = [state for state in states if not state.request.plan_only]
 
     # 1. Running replicas claim their devices, so that none counts as free.
@@ -62,22 +69,38 @@ def allocate(
         claim_held_devices(snapshot, state)
         state.assign_tiers()
 
-    # 2. In its turn, each replica keeps its devices, gets others, or waits.
-    placer = ReplicaPlacer(snapshot, VictimSelector(snapshot, serving))
-    for turn in list_turns(serving):
+    # 2. In its turn, each replica keeps its devices, gets others, or waits. So do the profiling pods that it needs.
+    victims = VictimSelector(snapshot, states)
+    placer = ReplicaPlacer(snapshot, victims)
+    profiler_placer = ProfilerPlacer(snapshot, victims)
+    for turn in list_turns(states):
         for index in turn.indices:
             placer.place(turn.state, index)
         claim_released_shares(snapshot, turn.state.request)
+        if turn.has_profilers:
+            profiler_placer.place_blocking(turn.state)
 
     # 3. Running replicas move to the devices that are left.
     _move_replicas(Mover(snapshot, busy), serving)
     mark_replaceable(snapshot, serving)
 
-    # 4. PlanOnly ensembles are planned on the rest.
+    # 4. PlanOnly ensembles are planned on the rest, and the other profiling pods get it.
     for state in states:
         if state.request.plan_only:
             placer.plan_without_allocating(state)
+    profiler_placer.place_on_spare_devices(states)
     return Allocation({state.request.key: state.to_grant() for state in states}, snapshot.free)
+
+
+def _rank_ensembles(requests: Iterable[DeviceRequest], profilers: Iterable[ProfilerRequest]) -> list[EnsembleState]:
+    by_key = {request.key: request for request in requests}
+    profilers_by_key: dict[str, list[ProfilerRequest]] = defaultdict(list)
+    for profiler in profilers:
+        request = profiler.request
+        profilers_by_key[request.key].append(profiler)
+        if request.key not in by_key:  # it cannot be planned yet, so it has a rank but no replicas
+            by_key[request.key] = replace(request, demand=replace(request.demand, indices=frozenset()))
+    return [EnsembleState(request, profilers_by_key.get(request.key, ())) for request in rank_requests(by_key.values())]
 
 
 def _move_replicas(mover: Mover, states: list[EnsembleState]) -> None:

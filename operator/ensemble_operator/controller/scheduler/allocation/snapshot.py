@@ -105,7 +105,7 @@ class Snapshot:
         """
         request = self.quota.limit(request)
         solve = solve or self.solve
-        if request.constraints.sharing:
+        if request.constraints.sharing and not request.demand.is_profiler:
             if (placed := place_share(request, self.free, siblings, running, self.solve)) is not None:
                 return placed
             for max_devices in doubling_sizes(request.demand.max_devices):

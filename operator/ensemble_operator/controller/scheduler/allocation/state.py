@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 
 from ensemble_operator.controller.decision import Nomination
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
-from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
+from ensemble_operator.controller.scheduler.request import (
+    DeviceRequest,
+    ProfilerRequest,
+    Replica,
+    ReplicaPlacement,
+    Urgency,
+)
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import Plan
 
@@ -44,6 +50,11 @@ class Grant:
     nomination: Nomination | None = None
     sharing_note: str | None = None
     """See `Decision.sharing_note`."""
+    profilers: Mapping[str, tuple[Device, ...]] = field(default_factory=dict)
+    """The devices of its profiling pods, by name."""
+    shared_profilers: Set[str] = frozenset()
+    """Its profiling pods that have got their devices through another ensemble."""
+    profiler_nomination: Nomination | None = None
 
 
 @dataclass(eq=False)
@@ -51,6 +62,7 @@ class EnsembleState:
     """One ensemble's replicas. Each is in `held` until its turn, and then in `placed` if it has got devices."""
 
     request: DeviceRequest
+    profilers: Sequence[ProfilerRequest] = ()
     held: dict[int, Replica] = field(default_factory=dict)
     placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
     tiers: dict[int, Tier] = field(default_factory=dict)
@@ -67,6 +79,9 @@ class EnsembleState:
     is_replaceable: bool = False
     oversized: dict[int, HostMemoryError] = field(default_factory=dict)
     """Unscheduled replicas whose nodes lack the host memory. Their pods are deleted instead of left pending."""
+    profiler_devices: dict[str, tuple[Device, ...]] = field(default_factory=dict)
+    shared_profilers: set[str] = field(default_factory=set)
+    profiler_nomination: Nomination | None = None
 
     @property
     def siblings(self) -> Counter[str]:
@@ -82,6 +97,10 @@ class EnsembleState:
         """Return whether a replica was planned for the current spec, and still has all its devices."""
         holdings = self.request.holdings
         return index in holdings.up_to_date and len(held.devices) == len(holdings.replicas[index].devices)
+
+    def list_profilers(self, urgency: Urgency) -> list[ProfilerRequest]:
+        """Return its profiling pods of one urgency."""
+        return [profiler for profiler in self.profilers if profiler.urgency is urgency]
 
     def assign_tiers(self) -> None:
         """Give the lowest tiers to the replicas that serve, and then to those that hold devices."""
@@ -109,6 +128,9 @@ class EnsembleState:
             replaceable=self.is_replaceable,
             nomination=self.nomination,
             sharing_note=self.sharing_note,
+            profilers=self.profiler_devices,
+            shared_profilers=self.shared_profilers,
+            profiler_nomination=self.profiler_nomination,
         )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder, Tier
+from ensemble_operator.controller.scheduler.request import Urgency
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +21,8 @@ class Turn:
     state: EnsembleState
     tier: Tier
     indices: list[int]
+    has_profilers: bool
+    """Whether the profiling pods that the ensemble waits for follow these replicas."""
 
 
 def list_turns(states: Sequence[EnsembleState]) -> list[Turn]:
@@ -47,12 +50,25 @@ def _split_by_tier(state: EnsembleState) -> list[Turn]:
     indices: dict[Tier, list[int]] = {Tier.FIRST: []}
     for index, tier in state.tiers.items():
         indices.setdefault(tier, []).append(index)
-    return [Turn(state, tier, of_tier) for tier, of_tier in indices.items()]
+    profiling_tier = _get_profiling_tier(state)
+    if profiling_tier is not None:
+        indices.setdefault(profiling_tier, [])
+    return [Turn(state, tier, of_tier, tier is profiling_tier) for tier, of_tier in indices.items()]
+
+
+def _get_profiling_tier(state: EnsembleState) -> Tier | None:
+    """Return the tier of the profiling pods that an ensemble waits for. They are growth, unless it is down."""
+    if not state.profilers or not state.list_profilers(Urgency.BLOCKING):
+        return None
+    is_running = any(replica.devices for replica in state.held.values())
+    return Tier.GROWTH if is_running or state.request.plan_only else Tier.FIRST
 
 
 def _needs_devices(turn: Turn) -> bool:
     state = turn.state
-    return not all(index in state.held and state.is_intact(index, state.held[index]) for index in turn.indices)
+    return turn.has_profilers or not all(
+        index in state.held and state.is_intact(index, state.held[index]) for index in turn.indices
+    )
 
 
 def sort_victims(holders: Sequence[Holder]) -> list[Holder]:

@@ -1,0 +1,110 @@
+"""Gives profiling pods their devices. A pod that exists keeps them as `busy` devices, and is never a victim."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+
+from ensemble_operator.api.placement import Toleration, TolerationOperator
+from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
+from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
+from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
+from ensemble_operator.controller.scheduler.request import DeviceRequest, ProfilerRequest, ReplicaPlacement, Urgency
+from ensemble_operator.inventory.gpu_labels import GPU
+from ensemble_runtime.config import DeviceKind
+
+_GPU_TOLERATION = Toleration(key=GPU, operator=TolerationOperator.EXISTS)
+
+
+class ProfilerPlacer:
+    """Places the profiling pods of one allocation."""
+
+    def __init__(self, snapshot: Snapshot, victims: VictimSelector) -> None:
+        self._snapshot = snapshot
+        self._victims = victims
+        self._placed: set[tuple[str, str]] = set()
+        """The namespace and name of each placed pod. Ensembles with the same model share one."""
+
+    def place_blocking(self, state: EnsembleState) -> None:
+        """Place the pods that an ensemble waits for. If none finds a device, one of them may preempt."""
+        blocking = state.list_profilers(Urgency.BLOCKING)
+        for profiler in blocking:
+            self._place(state, profiler)
+        if state.profiler_devices or state.shared_profilers or state.nomination is not None:
+            return
+        for profiler in blocking:
+            if profiler.may_displace and self._preempt(state, profiler):
+                return
+
+    def place_on_spare_devices(self, states: Iterable[EnsembleState]) -> None:
+        """Place the pods that nothing waits for. Of those in the background, only one runs at a time."""
+        has_background_pod = False
+        for state in states:
+            for profiler in state.list_profilers(Urgency.OPTIONAL):
+                self._place(state, profiler)
+            for profiler in state.list_profilers(Urgency.BACKGROUND):
+                has_background_pod = has_background_pod or self._place(state, profiler)
+
+    def _place(self, state: EnsembleState, profiler: ProfilerRequest) -> bool:
+        if (state.request.namespace, profiler.pod) in self._placed:
+            state.shared_profilers.add(profiler.pod)
+            return True
+        placed = find_profiler_placement(profiler, self._snapshot)
+        if placed is not None:
+            self._start(state, profiler, placed)
+        return placed is not None
+
+    def _preempt(self, state: EnsembleState, profiler: ProfilerRequest) -> bool:
+        preemption = self._victims.preempt(state, profiler.request, partial(find_profiler_placement, profiler))
+        if preemption is None:
+            return False
+        if preemption.pods:
+            state.profiler_nomination = Nomination(0, preemption.placed.plan, preemption.pods, profiler.pod)
+        else:
+            self._start(state, profiler, preemption.placed)
+        return True
+
+    def _start(self, state: EnsembleState, profiler: ProfilerRequest, placed: ReplicaPlacement) -> None:
+        self._snapshot.start(profiler.request, placed)
+        self._victims.record_placement(profiler.request, placed)
+        self._placed.add((state.request.namespace, profiler.pod))
+        state.profiler_devices[profiler.pod] = placed.devices
+
+
+def find_profiler_placement(profiler: ProfilerRequest, snapshot: Snapshot) -> ReplicaPlacement | None:
+    """Return free devices for a pod. Only a blocking one may cause a scale-up or use an avoided node."""
+    request = profiler.request
+    if profiler.urgency is not Urgency.BLOCKING:
+        return _place_anywhere(snapshot, request, scale_up=False) if _has_free_type(snapshot, request) else None
+    placed = _place_anywhere(snapshot, request, scale_up=True)
+    if placed is None and request.avoided_nodes and not profiler.is_move:
+        return _place_anywhere(snapshot, replace(request, avoided_nodes=frozenset()), scale_up=True)
+    return placed
+
+
+def _has_free_type(snapshot: Snapshot, request: DeviceRequest) -> bool:
+    """Return False if a GPU type is fully used. Unlike a placement, this takes no time for each node."""
+    first = request.problem.devices[0]
+    if first.kind is not DeviceKind.GPU:
+        return True
+    return any(kind.type == first.type for kind in snapshot.free.count_all_free(request.constraints, 0, 0))
+
+
+def _place_anywhere(snapshot: Snapshot, request: DeviceRequest, *, scale_up: bool) -> ReplicaPlacement | None:
+    for may_scale_up in (False, True) if scale_up else (False,):
+        for variant in _list_variants(request):
+            placed = snapshot.try_place(variant, {}, scale_up=may_scale_up)
+            if placed is not None:
+                return placed
+    return None
+
+
+def _list_variants(request: DeviceRequest) -> Iterator[DeviceRequest]:
+    """Yield the request, and then one for tainted GPU nodes. A pod with GPUs may use their cores as CPU devices."""
+    yield request
+    constraints = request.constraints
+    if constraints.can_use_gpus and request.problem.devices[0].kind is DeviceKind.CPU:
+        tolerations = (*constraints.tolerations, _GPU_TOLERATION)
+        yield replace(request, constraints=replace(constraints, tolerations=tolerations))

@@ -1,0 +1,155 @@
+"""Describes profiling pods to the allocator, and adds its results to the missing profiles.
+
+To the allocator, a profiling pod is a replica whose members run only on the device types to be profiled. It thus gets
+the same host resources, quotas, avoided nodes, pools and preemption as a serving pod.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from ensemble_operator.controller.decision import Decision, MissingProfile, ProfilingDecision
+from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.scheduler.allocation import Grant
+from ensemble_operator.controller.scheduler.quota import refund_pod_quota
+from ensemble_operator.controller.scheduler.request import (
+    DeviceRequest,
+    Holdings,
+    HostResources,
+    ProfilerRequest,
+    Rank,
+    ReplicaDemand,
+    Urgency,
+)
+from ensemble_operator.inventory.constraints import NodeConstraints
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, is_cpu_type
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests.profiling import GPU_PROFILER_BYTES
+from ensemble_operator.planner import PlanMember, Problem
+from ensemble_operator.planner.variants.partitioning import split_pair_type
+from ensemble_operator.profiles.profile import Point, Profile
+from ensemble_runtime.config import DeviceKind
+
+_NOMINAL_POINT = Point(batch_size=1, seconds=1.0, memory_bytes=1)
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilingDemand:
+    """An ensemble that lacks profiles, and the terms on which it gets devices for them."""
+
+    key: str
+    """namespace/name"""
+    profiling: ProfilingDecision
+    rank: Rank
+    constraints: NodeConstraints
+    avoided_nodes: frozenset[str]
+    injected: tuple[int, int]
+    """See `Demand.injected`."""
+    pods: Mapping[str, ManagedPod]
+    """The operator's pods in its namespace, by name."""
+    is_blocked: bool
+    """Whether its desired spec cannot be planned."""
+    is_waiting: bool
+    """Whether it did not fit on the profiled types in the last cycle."""
+    has_serving_pods: bool
+
+
+def list_profiler_requests(demands: Collection[ProfilingDemand]) -> list[ProfilerRequest]:
+    """Return a request for each profiling pod that is to be created, or to be moved off a node that rejects it."""
+    requests = [request for demand in demands for request in _list_missing(demand)]
+    background = [
+        (demand, profile) for demand in demands for profile in demand.profiling.background if profile.last_error is None
+    ]
+    if any(profile.measuring for _, profile in background):  # they are measured one at a time
+        return requests
+    for demand, profile in background:
+        requests.append(ProfilerRequest(profile.pod, _build_request(demand, profile), Urgency.BACKGROUND))
+    return requests
+
+
+def list_uncollected_devices(demands: Iterable[ProfilingDemand]) -> Iterator[Device]:
+    """Yield the devices of the pods that have ended, until their result is stored and their ensemble can use them."""
+    for demand in demands:
+        for profile in demand.profiling.missing:
+            pod = demand.pods.get(profile.pod)
+            if pod is not None and pod.has_ended and pod.problem is None and not pod.deleting:
+                yield from pod.devices
+
+
+def _list_missing(demand: ProfilingDemand) -> Iterator[ProfilerRequest]:
+    urgency = Urgency.BLOCKING if demand.is_blocked or demand.is_waiting else Urgency.OPTIONAL
+    # One device is enough to measure all profiles in turn.
+    has_pod = any(profile.measuring for profile in demand.profiling.missing)
+    is_down = demand.is_waiting and not demand.has_serving_pods
+    for profile in demand.profiling.missing:
+        if profile.is_transform or profile.last_error is not None:
+            continue
+        request = _build_request(demand, profile)
+        pod = demand.pods.get(profile.pod)
+        if pod is None:
+            may_displace = not has_pod and (profile.is_essential or is_down)
+            yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace)
+        elif _is_rejected(pod, demand.avoided_nodes):
+            yield ProfilerRequest(profile.pod, _refund_quota(request, pod), urgency, is_move=True)
+
+
+def _is_rejected(pod: ManagedPod, avoided_nodes: frozenset[str]) -> bool:
+    return not pod.node and not pod.deleting and any(device.node in avoided_nodes for device in pod.devices)
+
+
+def _refund_quota(request: DeviceRequest, pod: ManagedPod) -> DeviceRequest:
+    """Return the request with the quota of the pod that it replaces, which is deleted first."""
+    holdings = Holdings(pod_slots=frozenset((device.node, device.name) for device in pod.devices))
+    return refund_pod_quota(replace(request, holdings=holdings), pod.devices)
+
+
+def _build_request(demand: ProfilingDemand, profile: MissingProfile) -> DeviceRequest:
+    types = split_pair_type(profile.device_type)
+    has_gpu = not is_cpu_type(types[0])
+    host = HostResources(
+        pod_bytes=GPU_PROFILER_BYTES if has_gpu else 0,
+        gpu_millis=GPU_MILLIS,
+        gpu_exclusive_millis=GPU_EXCLUSIVE_MILLIS,
+        overhead=demand.injected,
+    )
+    return DeviceRequest(
+        key=demand.key,
+        problem=_build_problem(types),
+        demand=ReplicaDemand(max_devices=len(types), min_devices=len(types), is_profiler=True),
+        constraints=replace(demand.constraints, priority=None),
+        rank=replace(demand.rank, pod_priority=demand.rank.pod_priority if has_gpu else None),
+        host=host,
+        avoided_nodes=demand.avoided_nodes,
+    )
+
+
+@lru_cache(maxsize=256)  # the solver's cache compares members by identity
+def _build_problem(types: tuple[str, ...]) -> Problem:
+    """Return a problem whose best plan uses one device of each of these types."""
+    members = []
+    devices = []
+    for index, type_ in enumerate(types):
+        name = f"profiler{index}"
+        members.append(PlanMember(name, {type_: Profile(name, type_, "FP32", (_NOMINAL_POINT,))}))
+        devices.append(Device(name, "", DeviceKind.CPU if is_cpu_type(type_) else DeviceKind.GPU, type_, 1))
+    return Problem(tuple(devices), tuple(members))
+
+
+def apply_profiler_grant(decision: Decision, grant: Grant) -> Decision:
+    """Return the decision with the devices of its profiling pods, and with the preemption that one of them awaits."""
+
+    def assign(profile: MissingProfile) -> MissingProfile:
+        if profile.pod in grant.shared_profilers:
+            return replace(profile, measuring=True)
+        devices = grant.profilers.get(profile.pod)
+        return profile if devices is None else profile.with_devices(devices)
+
+    profiling = replace(
+        decision.profiling,
+        missing=tuple(map(assign, decision.profiling.missing)),
+        background=tuple(map(assign, decision.profiling.background)),
+    )
+    shortage = replace(decision.shortage, nomination=decision.shortage.nomination or grant.profiler_nomination)
+    return replace(decision, profiling=profiling, shortage=shortage)
