@@ -3188,7 +3188,8 @@ spec:
                 minimum: 0
                 type: integer
               rate:
-                description: Predicted throughput in rows per second, or with `transforms` in items per second.
+                description: Predicted throughput in rows per second, or with `transforms` in items per second. The Service
+                  spreads requests evenly, so this is the number of replicas times the throughput of the slowest.
                 minimum: 0
                 type: number
               observedRate:
@@ -3333,7 +3334,7 @@ spec:
                       maxLength: 1024
                       type: string
                     reason:
-                      description: DeviceFailure.
+                      description: DeviceFailure or SlowReplica.
                       maxLength: 1024
                       type: string
                   required:

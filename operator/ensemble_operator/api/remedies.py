@@ -35,6 +35,7 @@ REMEDIES: Mapping[str, str] = {
     "Error": _LOG,
     "OOMKilled": "allow smaller batch sizes, or request more memory in spec.placement.resources",
     "DeviceFailure": "check the node's GPUs and driver, and cordon it if it is broken",
+    "SlowReplica": "check the node for a throttled GPU; the replica is replaced when an equal device is free",
     "StuckTerminating": "check its finalizers and its node, or free another device for the replica",
     "AnotherOperator": "uninstall one of the two releases, or let them watch different namespaces",
     "HpaConflict": "delete the HorizontalPodAutoscaler, or remove spec.autoscaling",

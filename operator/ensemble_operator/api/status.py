@@ -55,6 +55,7 @@ class FaultReason(StrEnum):
     """Why an ensemble avoids a node."""
 
     DEVICE_FAILURE = "DeviceFailure"
+    SLOW_REPLICA = "SlowReplica"
 
 
 class Condition(Schema):
@@ -224,7 +225,12 @@ class EnsembleStatus(Schema):
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")
     nodes: int | None = Field(None, ge=0, description="Nodes that the plan uses.")
     rate: float | None = Field(
-        None, ge=0, description="Predicted throughput in rows per second, or with `transforms` in items per second."
+        None,
+        ge=0,
+        description=(
+            "Predicted throughput in rows per second, or with `transforms` in items per second. The Service spreads "
+            "requests evenly, so this is the number of replicas times the throughput of the slowest."
+        ),
     )
     observed_rate: float | None = Field(
         None, ge=0, description="Observed throughput in rows per second, updated when it changes by more than 10%."

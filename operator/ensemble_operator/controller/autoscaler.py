@@ -37,12 +37,14 @@ from ensemble_operator.controller.policy.autoscaling import (
     ScalingOptions,
     choose_scale,
     estimate_gpus,
+    include_slow_devices,
     limit_replicas,
     limit_to_gateways,
     needs_larger_sizes,
     observe,
 )
 from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.status.conditions import ScalingReport
 from ensemble_operator.controller.status.events import Event, format_now
 from ensemble_operator.controller.status.observer import is_serving, make_pod_url
@@ -81,6 +83,33 @@ class PodCounters(NamedTuple):
         """Return whether no total has decreased since an earlier poll, as they do when the runtime restarts."""
         totals = ("requests", "rows", "seconds", "dropped", "gateway_seconds")
         return self.time > earlier.time and all(getattr(earlier, name) <= getattr(self, name) for name in totals)
+
+
+class _Poll(NamedTuple):
+    """A pod with its previous and its latest counters."""
+
+    pod: ManagedPod
+    before: PodCounters
+    after: PodCounters
+
+    def to_load(self) -> PodLoad:
+        before, after = self.before, self.after
+        return PodLoad(
+            self.pod,
+            elapsed=after.time - before.time,
+            requests=after.requests - before.requests,
+            rows=after.rows - before.rows,
+            seconds=after.seconds - before.seconds,
+            dropped=after.dropped - before.dropped,
+        )
+
+
+def _list_polls(
+    pods: Sequence[ManagedPod], before: Mapping[str, PodCounters], latest: Mapping[str, PodCounters]
+) -> list[_Poll]:
+    """Return the pods that have responded twice without a restart in between."""
+    polls = (_Poll(pod, before[pod.uid], latest[pod.uid]) for pod in pods if pod.uid in before and pod.uid in latest)
+    return [poll for poll in polls if poll.after.follows(poll.before)]
 
 
 def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: EnsembleSpec, now: float) -> LoadSample:
@@ -245,19 +274,18 @@ class Autoscaler:
             self._states[record.uid] = _EnsembleState(LoadHistory.start(now, settings))
         state = self._states[record.uid]
         state.startup = measure_startup(pods) or state.startup
-        pairs = [(before[pod.uid], latest[pod.uid]) for pod in pods if pod.uid in before and pod.uid in latest]
-        pairs = [(old, new) for old, new in pairs if new.follows(old)]
+        polls = _list_polls(pods, before, latest)
         missing = sum(pod.uid not in latest for pod in pods)
         state.failures = state.failures + 1 if missing else 0
-        if pairs:
-            sample = compute_sample(pairs, spec, now)
+        if polls:
+            sample = self._take_sample(record, spec, polls, now)
             state.history = observe(state.history, sample, options or _NO_OPTIONS, settings, state.startup)
-        if missing or not pairs:
+        if missing or not polls:
             state.history = state.history.hold(now, settings)
         known, demand = state.report.rate, state.history.demand
         if (
             spec.devices.sharing
-            and pairs
+            and polls
             and (known is None or not known / _RATE_STEP <= demand <= known * _RATE_STEP + 0.1)
         ):
             state.report = replace(state.report, rate=demand if known is None or not missing else max(known, demand))
@@ -272,7 +300,7 @@ class Autoscaler:
             return None
         options = limit_to_gateways(options, state.history)
         hpa = hpas.get((record.namespace, record.name))
-        scale, cause, reason, message = self._decide(state, spec, options, hpa, has_sample=bool(pairs))
+        scale, cause, reason, message = self._decide(state, spec, options, hpa, has_sample=bool(polls))
         is_new = scale not in (options.scale, state.report.target)
         event = describe_decision(options, scale, cause, _get_unit(spec)) if is_new else None
         decisions = state.report.decisions
@@ -282,6 +310,18 @@ class Autoscaler:
         target = scale if has_target else None  # a target also makes the scheduler solve all sizes
         state.report = ScalingReport(target, state.report.rate, reason, message, decisions)
         return event
+
+    def _take_sample(
+        self, record: EnsembleRecord, spec: EnsembleSpec, polls: Sequence[_Poll], now: float
+    ) -> LoadSample:
+        """Return the ensemble's load. The queue of a slow replica is left out, since it needs a successor instead."""
+        self._reconciler.update_loads(record.uid, [poll.to_load() for poll in polls])
+        sample = compute_sample([(poll.before, poll.after) for poll in polls], spec, now)
+        healthy = [(poll.before, poll.after) for poll in polls if not self._reconciler.is_slow(poll.pod)]
+        if len(healthy) == len(polls):
+            return sample
+        of_healthy = compute_sample(healthy, spec, now)
+        return replace(sample, backlog=of_healthy.backlog, is_slow=of_healthy.is_slow)
 
     def _decide(
         self,
@@ -304,6 +344,7 @@ class Autoscaler:
             return scale, message, "HpaConflict", message
         if has_sample:
             scale = choose_scale(state.history, options, settings)
+            scale = include_slow_devices(scale, state.history.demand, options, settings)
             cause = _describe_load(state.history, state.startup, _get_unit(spec))
         else:
             scale, cause = limit_replicas(current, settings), "the limits in spec.autoscaling apply"

@@ -64,6 +64,8 @@ class NodeFault:
     pod: str
     """The UID of that pod."""
     pod_revision: PodRevision
+    should_replace: bool = False
+    """Whether that pod still serves, and is to get a successor on other devices."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -104,7 +104,12 @@ async def run(settings: Settings) -> None:
                     clusterwide=True,  # `scopes` narrows each watch
                 ),
                 reconciler.run(),
-                PodObserver(cache, reconciler.update_stats, is_managed=reconciler.is_managed).run(),
+                PodObserver(
+                    cache,
+                    reconciler.update_stats,
+                    is_managed=reconciler.is_managed,
+                    publish_loads=reconciler.update_loads,
+                ).run(),
                 UpdateObserver(reconciler.list_updating_pods, reconciler.update_reports).run(),
                 Autoscaler(cache, reconciler).run(),
                 monitor_crds(kube, metrics),

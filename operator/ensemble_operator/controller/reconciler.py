@@ -28,6 +28,7 @@ from ensemble_operator.controller.reconcile.memory import Memory
 from ensemble_operator.controller.reconcile.scope import Scope
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
+from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
 
@@ -100,6 +101,15 @@ class Reconciler:
         if reports != self._memory.scaling:
             self._memory.scaling = reports
             self.trigger()
+
+    def update_loads(self, uid: str, loads: Sequence[PodLoad]) -> None:
+        """Store what the head pods of an ensemble have served since their last poll, and trigger a cycle if needed."""
+        if self._memory.record_loads(uid, loads, time.monotonic()):
+            self.trigger()
+
+    def is_slow(self, pod: ManagedPod) -> bool:
+        """Return whether a pod was much slower than its siblings in its last poll."""
+        return self._memory.slow_replicas.is_suspect(pod)
 
     def list_updating_pods(self) -> list[tuple[ManagedPod, float]]:
         """Return the pods that in-place updates wait for, each with its progress deadline in seconds."""

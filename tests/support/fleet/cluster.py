@@ -100,7 +100,9 @@ class Fleet:
         self.scheduler = _RecordingScheduler()
         self._operator = reconciler.Reconciler(settings, self.api, cache, self.scheduler, Metrics(), sources)
         self._autoscaler = autoscaler.Autoscaler(cache, self._operator, clock=lambda: self.api.seconds)
-        self._observer = observer.PodObserver(cache, self._operator.update_stats)
+        is_previous_release = not hasattr(self._operator, "update_loads")
+        options = {} if is_previous_release else {"publish_loads": self._operator.update_loads}
+        self._observer = observer.PodObserver(cache, self._operator.update_stats, **options)
         self._polled_at = self.api.seconds
 
     def set_pools(self, *pools: Body) -> None:

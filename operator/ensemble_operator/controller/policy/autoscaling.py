@@ -57,6 +57,10 @@ class ScalingOptions:
     """Whether the desired replicas are ready, and no others remain."""
     has_all_sizes: bool = True
     """If false, `goodput` has only the smallest size and the running ones."""
+    placed: int = 0
+    """The number of replicas that have devices."""
+    declined_goodput: float | None = None
+    """The rate of a replica on the free devices, if the others wait because that would lower the capacity."""
 
     def get_capacity(self, scale: Scale) -> float:
         """Return the rate that a scale serves."""
@@ -239,6 +243,17 @@ def choose_scale(history: LoadHistory, options: ScalingOptions, settings: Autosc
             return replace(current, replicas=max(replicas, held_replicas))
     best_size = _find_smallest_size(best_costs, max_cost)
     return _fit_scale(history.demand, best_size, options, settings)
+
+
+def include_slow_devices(scale: Scale, demand: float, options: ScalingOptions, settings: Autoscaling) -> Scale:
+    """Return a scale with more replicas, if only slow devices are free and enough of them raise the capacity."""
+    slow = options.declined_goodput
+    if slow is None or scale.devices != options.scale.devices or scale.replicas <= options.placed:
+        return scale
+    replicas = min(math.ceil(demand / slow), options.obtainable.get(scale.devices, MAX_REPLICAS))
+    larger = limit_replicas(replace(scale, replicas=max(replicas, scale.replicas)), settings)
+    raises_capacity = larger.replicas * slow > options.get_capacity(replace(scale, replicas=options.placed))
+    return larger if raises_capacity else scale
 
 
 def _should_be_idle(history: LoadHistory, options: ScalingOptions, settings: Autoscaling) -> bool:

@@ -143,6 +143,8 @@ class CycleRunner:
             self._preemptor.backoff,
             self._claims.backoff,
             self._upgrader.backoff,
+            self._memory.slow_replicas.avoidance,
+            self._memory.slow_replicas.replacements,
         )
 
     def _collect_state(self, now: float) -> ClusterState:
@@ -168,7 +170,7 @@ class CycleRunner:
             static_inventory=self._inventory.read_static_inventory(),
             profiling_failures=self._profiling.backoff.active_errors(now),
             rejections=memory.rejections.update(owned, now),
-            node_faults=memory.faults.update(owned, now),
+            node_faults=memory.slow_replicas.update(owned, now) | memory.faults.update(owned, now),
             stuck_pods=frozenset().union(*(progress.stuck_pods for progress in memory.ensembles.values())),
             reached={
                 uid: progress.stats.reached for uid, progress in memory.ensembles.items() if progress.stats.reached

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ensemble_operator.controller.decision import Decision
@@ -14,6 +14,7 @@ from ensemble_operator.controller.rollout.history import RejectedPod
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.scheduler.node_faults import NodeFaults
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
+from ensemble_operator.controller.scheduler.slow_replicas import PodLoad, SlowReplicas
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
 
 
@@ -56,12 +57,23 @@ class Memory:
 
     rejections: NodeRejections
     faults: NodeFaults = field(default_factory=NodeFaults)
+    slow_replicas: SlowReplicas = field(default_factory=SlowReplicas)
     ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
     """By UID."""
     scaling: Mapping[str, ScalingReport] = field(default_factory=dict)
     """The autoscaler's reports, by ensemble UID."""
     reports: Mapping[str, PodReport] = field(default_factory=dict)
     """The reports of the pods that in-place updates wait for, by UID."""
+
+    def record_loads(self, uid: str, loads: Sequence[PodLoad], now: float) -> bool:
+        """Record what an ensemble's head pods have served since their last poll. Return whether a cycle is needed."""
+        snapshot = self.ensembles[uid].snapshot if uid in self.ensembles else None
+        if snapshot is None or len(loads) < 2:
+            return False
+        decision = snapshot.decision
+        siblings = [load for load in loads if load.pod.revision == decision.rollout.pod_revision]
+        planned_rates = {index: plan.throughput for index, plan in decision.placement.plans.items()}
+        return self.slow_replicas.observe(siblings, planned_rates, now)
 
     def retain(self, uids: set[str]) -> None:
         """Drop the entries of all other ensembles."""

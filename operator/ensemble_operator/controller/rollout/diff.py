@@ -513,7 +513,9 @@ def _choose_pod_set(
 def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: bool) -> RunningPod:
     """Convert a pod record for the rollout strategy."""
     devices = frozenset((d.node, d.name) for d in pod.devices if d.source != "manifest")
-    has_failing_device = pod.device_failures > 0 and pod.node in decision.placement.node_faults
+    fault = decision.placement.node_faults.get(pod.node)
+    has_failing_device = fault is not None and pod.device_failures > 0
+    is_slow = fault is not None and fault.should_replace and fault.pod == pod.uid
     return RunningPod(
         name=name,
         uid=pod.uid,
@@ -528,7 +530,7 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
         lost=pod.unhealthy or any(node in decision.placement.unavailable_nodes for node, _ in devices),
         unhealthy=pod.unhealthy or has_failing_device,
         placed=bool(pod.node),
-        draining=pod.node in decision.placement.draining_nodes,
+        draining=is_slow or pod.node in decision.placement.draining_nodes,
         stuck=stuck,
     )
 

@@ -49,6 +49,20 @@ def find_stuck_replicas(
     return frozenset(stuck)
 
 
+def find_slow_replicas(
+    held: Mapping[int, Replica], pods: Iterable[AdoptedPod], faults: Mapping[str, NodeFault]
+) -> frozenset[int]:
+    """Return the replicas that are to be replaced, and are still planned on the devices of their slow pod."""
+    uids = {fault.pod for fault in faults.values() if fault.should_replace}
+    slow = set()
+    for pod in pods:
+        if pod.uid in uids and pod.replica in held:
+            planned = {(device.node, device.name) for device in held[pod.replica].devices}
+            if any((device.node, device.name) in planned for device in pod.devices):
+                slow.add(pod.replica)
+    return frozenset(slow)
+
+
 def cancel_failed_moves(
     holding: HeldDevices,
     pods: Collection[AdoptedPod],

@@ -42,6 +42,7 @@ from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.avoidance import (
     cancel_failed_moves,
     find_avoided_nodes,
+    find_slow_replicas,
     find_stuck_replicas,
 )
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
@@ -470,6 +471,8 @@ class _SchedulingCycle:
         if demand.spec.autoscaling is None or decision.outcome is Outcome.FALL_BACK:
             return decision
         options = self._scaler.list_options(demand, grant.plans, request, allocation.left)
+        if options is not None and grant.declined_rate is not None:
+            options = replace(options, placed=len(grant.plans), declined_goodput=grant.declined_rate)
         return replace(decision, scaling=replace(decision.scaling, options=options))
 
     def _build_request(self, demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
@@ -567,7 +570,7 @@ class _SchedulingCycle:
             prefer_existing=no_surge,
             replicas=() if context.is_profiling else replica_indices,  # running pods are not replaced while profiling
         )
-        faults = self._cluster.node_faults.get(record.uid)
+        faults = self._cluster.node_faults.get(record.uid, {})
         if faults:
             holding = cancel_failed_moves(holding, pods, faults, pod_revision, spec_revision)
         held = self._drop_unusable(record.namespace, holding.replicas)
@@ -590,6 +593,7 @@ class _SchedulingCycle:
             accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
             stuck=find_stuck_replicas(held, pods, avoid),
+            slow=find_slow_replicas(held, pods, faults),
             injected=self._pods.injected[record.namespace],
             runtime_release=find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), pod_revision),
             reached=reached,

@@ -102,6 +102,8 @@ class Demand:
     """See `DeviceRequest.avoided_nodes`."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
+    slow: frozenset[int] = frozenset()
+    """See `MovePolicy.slow`."""
     injected: tuple[int, int] = (0, 0)
     """Millicores and bytes that admission adds to a pod in its namespace."""
     reached: tuple[float, ...] = ()
@@ -209,6 +211,7 @@ def build_request(
         replans=spec.rollout.replan is Replan.WHEN_FREE and demand.max_surge > 0,
         ratios_drifted=demand.ratios_drifted,
         movable=movable,
+        slow=demand.slow,
     )
     return DeviceRequest(
         key="/".join(demand.key),

@@ -15,7 +15,7 @@ from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.rollout.history import NODES_TO_BLAME
 from ensemble_operator.manifests import labels
 
-_INITIAL_AVOIDANCE, _MAX_AVOIDANCE = 1800.0, 4 * 3600.0
+INITIAL_AVOIDANCE, MAX_AVOIDANCE = 1800.0, 4 * 3600.0
 _REPEATED_FAILURES = 2
 _MOVE_PAUSE_SECONDS = 300.0
 """How long a failing pod stays once several nodes have failed. The cause is then probably the ensemble itself."""
@@ -28,7 +28,7 @@ class NodeFaults:
     """Faults by ensemble and node. Times are in seconds of a monotonic clock."""
 
     def __init__(self) -> None:
-        self._avoidance = Backoff[FaultKey](_INITIAL_AVOIDANCE, _MAX_AVOIDANCE)
+        self._avoidance = Backoff[FaultKey](INITIAL_AVOIDANCE, MAX_AVOIDANCE)
         self._faults: dict[FaultKey, NodeFault] = {}
         self._due_at: dict[str, float] = {}
         """By UID of a failing pod, when its fault takes effect."""

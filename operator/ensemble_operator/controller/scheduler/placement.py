@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,6 +18,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
+from ensemble_operator.planner.variants.partitioning import split_pair_type
 from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
@@ -107,6 +108,16 @@ def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
     if not names:
         return request
     return _with_members(request, tuple(_without_cpu_profiles(m) if m.name in names else m for m in request.members))
+
+
+def exclude_device_types(request: DeviceRequest, types: Container[str]) -> DeviceRequest:
+    """Return the request without the profiles on these device types."""
+    members = []
+    for member in request.members:
+        profiles = {type_: profile for type_, profile in member.profiles.items() if type_ not in types}
+        pairs = {type_: profile for type_, profile in member.pairs.items() if split_pair_type(type_)[0] not in types}
+        members.append(replace(member, profiles=profiles, pairs=pairs))
+    return _with_members(request, tuple(members))
 
 
 def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> DeviceRequest:

@@ -68,6 +68,11 @@ class ReplicaPlacement:
         return index_cells(self.plan.cells)
 
     @property
+    def capacity(self) -> float:
+        """The rate that it serves, within the latency target if there is one."""
+        return self.plan.end_to_end_goodput or self.plan.throughput
+
+    @property
     def score(self) -> float:
         """The plan's quality under its objective. Higher is better, and the unit depends on the goal."""
         plan, goal = self.plan, self.plan.problem.objective.goal
@@ -204,6 +209,8 @@ class MovePolicy:
     """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
     movable: frozenset[int] = frozenset()
     """Replicas that consolidation may move."""
+    slow: frozenset[int] = frozenset()
+    """Replicas that are to be replaced because they are much slower than their siblings."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from ensemble_operator.api.status import (
     MAX_SCALING_DECISIONS,
     UNDECIDED_PHASES,
     ConditionType,
+    FaultReason,
     RolloutPhase,
 )
 from ensemble_operator.controller.decision import BlockReason, Decision, MissingProfile, Outcome
@@ -230,7 +231,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
-        "rate": _round_significant(sum(plan.throughput for plan in plans.values())) if plans else None,
+        "rate": _round_significant(_compute_service_rate(plans)),
         "observedRate": _round_significant(view.observed.rate),
         "bottleneck": _bottleneck(plans, ensemble),
         "devices": len(devices),
@@ -556,7 +557,17 @@ def _degraded_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", "StuckTerminating", f"pod {min(view.changes.stuck)} is still terminating")
     if 0 < served < wanted:
         return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} replicas are ready")
-    return Condition(kind, "False", "AsPlanned")
+    return _slow_replica_condition(view)
+
+
+def _slow_replica_condition(view: StatusInput) -> Condition:
+    """Return the Degraded condition of an ensemble whose replicas are all ready."""
+    for name, pod in sorted(view.existing.pods.items()):
+        fault = view.decision.placement.node_faults.get(pod.node)
+        if fault is not None and fault.reason is FaultReason.SLOW_REPLICA and fault.pod == pod.uid and pod.is_available:
+            message = f"pod {name} on node {pod.node}: {fault.message}"
+            return Condition(ConditionType.DEGRADED, "True", fault.reason.value, message)
+    return Condition(ConditionType.DEGRADED, "False", "AsPlanned")
 
 
 def _extract_reason(problem: str) -> str:
@@ -588,6 +599,11 @@ def _is_current_spec_serving(view: StatusInput) -> bool:
     }
     current = heads if decision.outcome is Outcome.FREEZE else heads & wanted
     return bool(current) and view.changes.steps.serving == decision.rollout.pod_revision
+
+
+def _compute_service_rate(plans: Mapping[int, Plan]) -> float | None:
+    """Return the rate at which the slowest replica is saturated. The Service gives each an equal share."""
+    return len(plans) * min(plan.throughput for plan in plans.values()) if plans else None
 
 
 def _plan_hash(plans: Mapping[int, Plan]) -> str | None:

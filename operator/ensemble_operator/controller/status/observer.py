@@ -1,7 +1,7 @@
 """Polls serving pods for GPU UUIDs, engines, throughput, cascade statistics and the state of in-place updates.
 
-Of the statistics, stage ratios feed into planning, the results of autotuning into new pods, and the rest only into the
-status. Nothing waits for them.
+Of the statistics, stage ratios and loads feed into planning, the results of autotuning into new pods, and the rest only
+into the status. Nothing waits for them.
 Unreachable pods, e.g. behind a NetworkPolicy, are polled for them with exponential backoff.
 """
 
@@ -24,6 +24,7 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.pod_http import PodResponseError, create_pod_session, fetch_pod_json
 from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
@@ -116,6 +117,9 @@ class PodSample:
     decisions: dict[str, str] = field(default_factory=dict)
     """See `RuntimeStats.decisions`."""
     version_mismatch: str = ""
+    requests: float = 0.0
+    seconds: float = 0.0
+    """Like `rows`, the requests and the sum of their latencies."""
 
 
 class PodObserver:
@@ -127,8 +131,13 @@ class PodObserver:
         publish: Callable[[str, RuntimeStats], None],
         port: int = PORT,
         is_managed: Callable[[str], bool] = lambda _: True,
+        publish_loads: Callable[[str, Sequence[PodLoad]], None] = lambda uid, loads: None,
     ) -> None:
-        """Poll the pods of managed namespaces on `port`, and pass each ensemble's UID and statistics to `publish`."""
+        """Poll the pods of managed namespaces on `port`, and pass each ensemble's UID and statistics to `publish`.
+
+        `publish_loads` gets the UID with what each head pod has served since the previous poll.
+        """
+        self._publish_loads = publish_loads
         self._is_managed = is_managed
         self._cache, self._publish, self._port = cache, publish, port
         self._backoff = Backoff[str](_INITIAL_BACKOFF, _MAX_BACKOFF)
@@ -154,6 +163,7 @@ class PodObserver:
         now = time.monotonic()
         self._backoff.advance(now)
         free = asyncio.Semaphore(_MAX_CONCURRENT)
+        before = dict(self._samples)
 
         async def one(name: str, pod: ManagedPod) -> None:
             async with free:
@@ -175,6 +185,7 @@ class PodObserver:
             stats = aggregate_samples(samples)
             rate = self._published[owner] = damp_rate(self._published.get(owner), stats.rate)
             self._publish(owner, replace(stats, rate=rate, reached=self._ratios.get(owner)))
+            self._publish_loads(owner, _list_loads(samples, before))
 
     async def _poll(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
         root = make_pod_url(pod, self._port)
@@ -194,6 +205,7 @@ class PodObserver:
             mismatch = _read_version_mismatch(stats)
             stats = stats if pod.is_head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
+            requests, seconds = _read_latencies(stats)
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
             drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
         except (PodResponseError, ValueError, ArithmeticError, LookupError, TypeError, AttributeError) as error:
@@ -209,7 +221,38 @@ class PodObserver:
         moment = time.monotonic()
         grown = before is not None and pod.is_head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
-        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines, decisions, mismatch)
+        self._samples[pod.uid] = PodSample(
+            name, uuids, rows, moment, rate, drifted, engines, decisions, mismatch, requests, seconds
+        )
+
+
+def _list_loads(samples: Iterable[tuple[ManagedPod, PodSample]], before: Mapping[str, PodSample]) -> list[PodLoad]:
+    """Return what the head pods have served since their samples in `before`."""
+    loads = []
+    for pod, sample in samples:
+        previous = before.get(pod.uid)
+        if previous is None or sample.rate is None or sample.moment <= previous.moment:
+            continue
+        load = PodLoad(
+            pod,
+            elapsed=sample.moment - previous.moment,
+            requests=sample.requests - previous.requests,
+            rows=sample.rows - previous.rows,
+            seconds=sample.seconds - previous.seconds,
+        )
+        loads.append(load)
+    return loads
+
+
+def _read_latencies(stats: dict[str, Any]) -> tuple[float, float]:
+    """Return the number of requests that a pod has served, and their seconds in the pipeline."""
+    requests = 0.0
+    seconds = 0.0
+    for model in stats["model_stats"]:
+        durations = model.get("inference_stats", {}).get("compute_infer", {})
+        requests += int(durations.get("count", 0))
+        seconds += int(durations.get("ns", 0)) / 1e9
+    return requests, seconds
 
 
 def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:

@@ -39,22 +39,26 @@ class Mover:
         state.kept.discard(index)
 
     def surge(self, state: EnsembleState) -> None:
-        """Move replicas to free devices, within `max_surge`, if their node drains or an update would stop their pods.
+        """Move replicas to free devices, within `max_surge`, if they must be replaced.
 
-        An update with one spare device thus proceeds replica by replica: each takes the devices of the previous one.
+        That applies if their node drains, an update would stop their pods, or they are slow. An update with one spare
+        device thus proceeds replica by replica: each takes the devices of the previous one.
         """
         request = state.request
         in_place, surging = _split_changing_replicas(state)
         draining = self._list_draining_replicas(state)
         surging -= in_place | draining
         updated = in_place - draining if request.moves.surge else set()
-        for index in (*sorted(draining), *sorted(updated)):
+        slow = (request.moves.slow & state.kept) - draining - in_place - surging
+        for index in (*sorted(draining), *sorted(updated), *sorted(slow)):
             if len(surging) >= request.moves.max_surge:
                 return
-            placed = self._place_successor(state, index)
+            placed = self._place_successor(state, index, request.avoided_nodes)
+            if index in slow and not is_comparable(placed, state.placed[index]):  # its node may have a better GPU
+                placed = self._place_successor(state, index, request.avoided_nodes - state.placed[index].nodes)
             if placed is None:
                 return
-            if index in draining or placed.score >= state.placed[index].score / MIN_GAIN:
+            if index in draining or is_comparable(placed, state.placed[index]):
                 self.move(state, index, placed)
                 surging.add(index)
 
@@ -63,11 +67,11 @@ class Mover:
             return set()
         return {index for index, placed in state.placed.items() if placed.nodes & self.draining_nodes}
 
-    def _place_successor(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
+    def _place_successor(self, state: EnsembleState, index: int, avoided: frozenset[str]) -> ReplicaPlacement | None:
         """Return a replica's placement on free devices, with its present cells as far as they suit those."""
         before = state.placed[index]
         request = restrict_to_gpus(state.request, index)
-        request = replace(request, avoided_nodes=request.avoided_nodes | self.draining_nodes)
+        request = replace(request, avoided_nodes=avoided | self.draining_nodes)
         solve = warm_started(Replica(before.devices, before.running), self.snapshot.solve)
         return self.snapshot.try_place(request, state.siblings - Counter(before.nodes), solve)
 
@@ -124,6 +128,11 @@ class Mover:
             return None
         gain = MIN_GAIN if alone else 1 / MIN_GAIN  # leaving neighbours behind is a gain in itself
         return better if get_share(better.devices) or better.plan.rate >= gain * placed.plan.rate else None
+
+
+def is_comparable(placed: ReplicaPlacement | None, before: ReplicaPlacement) -> bool:
+    """Return whether a placement meets the objective about as well as the present one."""
+    return placed is not None and placed.score >= before.score / MIN_GAIN
 
 
 def _split_changing_replicas(state: EnsembleState) -> tuple[set[int], set[int]]:

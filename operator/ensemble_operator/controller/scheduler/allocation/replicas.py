@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.scheduler.allocation.growth import SlowDevicesError, place_for_gain
 from ensemble_operator.controller.scheduler.allocation.running import plan_in_place, plan_surge
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
@@ -91,7 +93,7 @@ class ReplicaPlacer:
             request = refund_pod_quota(request, held.devices)
         for candidate in (request, replace(request, avoided_nodes=frozenset())):
             try:
-                placed = trial.place(candidate, state.siblings, held.running)
+                placed = place_for_gain(trial, state, index, candidate, held.running)
             except EnsembleError:
                 continue
             is_failed_pool = any(trial.free.nodes[n].pool is not None for n in placed.nodes & request.avoided_nodes)
@@ -106,18 +108,17 @@ class ReplicaPlacer:
         request = restrict_to_gpus(state.request, index)
         solve = warm_started(request.holdings.replaced.get(index), self._snapshot.solve)
         try:
-            return self._snapshot.place(request, state.siblings, held.running, solve)
+            return place_for_gain(self._snapshot, state, index, request, held.running, solve)
         except EnsembleError:
             if not request.avoided_nodes:
                 raise
         anywhere = replace(request, avoided_nodes=frozenset())
-        return self._snapshot.place(anywhere, state.siblings, held.running, solve)
+        return place_for_gain(self._snapshot, state, index, anywhere, held.running, solve)
 
     def _preempt_or_wait(self, state: EnsembleState, index: int, held: Replica, error: EnsembleError) -> None:
         """Handle a replica that does not fit the free devices, for the reason `error`."""
         request = state.request
-        anywhere = replace(restrict_to_gpus(request, index), avoided_nodes=frozenset())
-        preemption = self._victims.preempt(state, request, lambda trial: trial.try_place(anywhere, state.siblings))
+        preemption = self._victims.preempt(state, request, partial(_try_anywhere, state, index))
         if preemption is not None and not preemption.pods:
             self._start(state, index, preemption.placed)
             return
@@ -131,8 +132,19 @@ class ReplicaPlacer:
         if index in request.holdings.replicas and keeps_pods:
             state.stranded[index] = request.holdings.replicas[index]
             self._snapshot.claim(request, held.devices)
-        if state.nomination is None:
+        if isinstance(error, SlowDevicesError):
+            state.declined_rate = error.rate
+        elif state.nomination is None:
             self._victims.reserve(state)
+
+
+def _try_anywhere(state: EnsembleState, index: int, snapshot: Snapshot) -> ReplicaPlacement | None:
+    """Return a replica's placement, even on an avoided node, or None if it does not fit."""
+    request = replace(restrict_to_gpus(state.request, index), avoided_nodes=frozenset())
+    try:
+        return place_for_gain(snapshot, state, index, request, {})
+    except EnsembleError:
+        return None
 
 
 def _explain_waiting(snapshot: Snapshot, request: DeviceRequest, index: int, error: EnsembleError) -> str:

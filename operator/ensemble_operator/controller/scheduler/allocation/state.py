@@ -50,6 +50,8 @@ class Grant:
     nomination: Nomination | None = None
     sharing_note: str | None = None
     """See `Decision.sharing_note`."""
+    declined_rate: float | None = None
+    """The capacity of a replica on the free devices, if that is too low to add one."""
     profilers: Mapping[str, tuple[Device, ...]] = field(default_factory=dict)
     """The devices of its profiling pods, by name."""
     shared_profilers: Set[str] = frozenset()
@@ -77,6 +79,7 @@ class EnsembleState:
     nomination: Nomination | None = None
     sharing_note: str | None = None
     is_replaceable: bool = False
+    declined_rate: float | None = None
     oversized: dict[int, HostMemoryError] = field(default_factory=dict)
     """Unscheduled replicas whose nodes lack the host memory. Their pods are deleted instead of left pending."""
     profiler_devices: dict[str, tuple[Device, ...]] = field(default_factory=dict)
@@ -128,6 +131,7 @@ class EnsembleState:
             replaceable=self.is_replaceable,
             nomination=self.nomination,
             sharing_note=self.sharing_note,
+            declined_rate=self.declined_rate,
             profilers=self.profiler_devices,
             shared_profilers=self.shared_profilers,
             profiler_nomination=self.profiler_nomination,
