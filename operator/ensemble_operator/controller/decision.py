@@ -99,6 +99,8 @@ class ClusterState:
     """The autoscaler's desired scale, by ensemble UID. An absent ensemble keeps its scale."""
     traffic: Mapping[str, float] = field(default_factory=dict)
     """For ensembles that share GPUs, by UID: the rows per second to provision all replicas together for."""
+    peak_rates: Mapping[str, float] = field(default_factory=dict)
+    """By ensemble UID, the recent peak of what all its replicas together have served per second, if known."""
     stuck_pods: frozenset[str] = frozenset()
     """UIDs of the pods that are still terminating after their deadline."""
     pool_shapes: str = ""
@@ -367,6 +369,13 @@ class Shortage:
     """Replicas without a plan whose remaining pods are kept."""
     taken: frozenset[tuple[str, str]] = frozenset()
     """Node and name of the devices that stranded replicas must release: reassigned, or not the planned type."""
+    awaits_move: bool = False
+    """Whether a replica of another ensemble is moving, and then leaves its devices to this one."""
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether a preemption or a move is about to free devices for it."""
+        return self.nomination is not None or self.awaits_move
 
 
 @dataclass(frozen=True, slots=True)

@@ -177,6 +177,7 @@ class CycleRunner:
             },
             scale_targets={uid: report.target for uid, report in memory.scaling.items() if report.target is not None},
             traffic={uid: report.rate for uid, report in memory.scaling.items() if report.rate is not None},
+            peak_rates=memory.list_peak_rates(),
             pool_shapes=self._inventory.read_pool_shapes(),
         )
 

@@ -17,6 +17,9 @@ from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.scheduler.slow_replicas import PodLoad, SlowReplicas
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
 
+_PEAK_SECONDS = 900.0
+"""The time in which a peak of the load decays to about a third."""
+
 
 @dataclass(frozen=True, slots=True)
 class EnsembleSnapshot:
@@ -49,6 +52,15 @@ class EnsembleProgress:
     rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
     """See `ObservedObjects.rejected_pods`."""
     stats: RuntimeStats = field(default_factory=RuntimeStats)
+    peak_rate: float | None = None
+    """See `ClusterState.peak_rates`."""
+    peak_at: float = 0.0
+
+    def record_rate(self, rate: float, now: float) -> None:
+        """Let the peak decay until `now`, and raise it to the present rate."""
+        decayed = (self.peak_rate or 0.0) * math.exp((self.peak_at - now) / _PEAK_SECONDS)
+        self.peak_rate = max(rate, decayed)
+        self.peak_at = now
 
 
 @dataclass(slots=True)
@@ -67,10 +79,21 @@ class Memory:
 
     def record_loads(self, uid: str, loads: Sequence[PodLoad], now: float) -> bool:
         """Record what an ensemble's head pods have served since their last poll. Return whether a cycle is needed."""
-        snapshot = self.ensembles[uid].snapshot if uid in self.ensembles else None
-        if snapshot is None or len(loads) < 2:
+        progress = self.ensembles.get(uid)
+        if progress is None or progress.snapshot is None or not loads:
             return False
-        decision = snapshot.decision
+        decision = progress.snapshot.decision
+        is_first_rate = progress.peak_rate is None
+        if len(loads) >= len(decision.placement.plans):  # otherwise a part of the load is unknown
+            progress.record_rate(sum(load.rate for load in loads), now)
+        has_faults_changed = len(loads) > 1 and self._compare_siblings(decision, loads, now)
+        return has_faults_changed or (is_first_rate and progress.peak_rate is not None)
+
+    def list_peak_rates(self) -> dict[str, float]:
+        """Return the value of `ClusterState.peak_rates`."""
+        return {uid: progress.peak_rate for uid, progress in self.ensembles.items() if progress.peak_rate is not None}
+
+    def _compare_siblings(self, decision: Decision, loads: Sequence[PodLoad], now: float) -> bool:
         siblings = [load for load in loads if load.pod.revision == decision.rollout.pod_revision]
         planned_rates = {index: plan.throughput for index, plan in decision.placement.plans.items()}
         return self.slow_replicas.observe(siblings, planned_rates, now)

@@ -15,6 +15,7 @@ from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser, InvalidSpec, parse_ensemble
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod, adopt_pod
+from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import Demand, choose_replica_indices
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
@@ -210,6 +211,8 @@ class EnsembleMemory:
     """Whether it was waiting for capacity."""
     is_profiling_stalled: bool = False
     """Whether it lacked profiles, and none of them was being measured."""
+    vacated: frozenset[Slot] = frozenset()
+    """See `Grant.vacated`."""
     is_resuming: bool = False
     """Whether it was suspended, and has not been planned since."""
     replica_indices: frozenset[int] | None = None

@@ -199,6 +199,7 @@ class _SchedulingCycle:
         # 3. Complete the decisions.
         for key, draft in drafts.items():
             decision = self._complete(key, draft, allocation, frozen)
+            decision = self._record_vacated(key, decision, allocation)
             self._decisions[key] = self._complete_profiling(key, decision, allocation)
         return Decisions(self._decisions, self._build_overview())
 
@@ -600,6 +601,8 @@ class _SchedulingCycle:
             ratios_drifted=ratios_drifted,
             no_surge=no_surge,
             observed_rate=self._cluster.state.traffic.get(record.uid) if context.constraints.sharing else None,
+            peak_rate=self._cluster.state.peak_rates.get(record.uid),
+            vacated=memory.vacated - self._pods.stuck_slots,
             ready_pods=list_ready_pods(pods, pod_revision),
         )
 
@@ -650,6 +653,13 @@ class _SchedulingCycle:
             self._needs_cycle |= bool(profiling.missing or self._offers.get(demand.spec, demand.constraints).ahead)
         memory.is_waiting = waiting
 
+    def _record_vacated(self, key: ObjectKey, decision: Decision, allocation: Allocation) -> Decision:
+        """Record the devices that another ensemble is leaving for this one, and return the decision with that fact."""
+        grant = allocation.grants.get("/".join(key))
+        memory = self._cache.ensembles[self._cluster.state.ensembles[key].uid]
+        memory.vacated = frozenset() if grant is None else grant.vacated
+        return replace(decision, shortage=replace(decision.shortage, awaits_move=True)) if memory.vacated else decision
+
     def _apply_grant(self, draft: Decision, demand: Demand, grant: Grant) -> Decision:
         memory = self._cache.ensembles[demand.record.uid]
         stranded = frozenset[int]()
@@ -691,6 +701,7 @@ class _SchedulingCycle:
             rank=replace(rank, preempts=False) if spec.mode is Mode.PLAN_ONLY else rank,
             constraints=constraints,
             avoided_nodes=self._find_avoided_nodes(record.uid),
+            vacated=self._cache.ensembles[record.uid].vacated - self._pods.stuck_slots,
             injected=self._pods.injected[record.namespace],
             pods=self._cluster.managed_pods.get(record.namespace, {}),
             is_blocked=decision.blocker is not None,
@@ -714,7 +725,7 @@ class _SchedulingCycle:
             else one
             for one in decision.profiling.missing
         )
-        awaits_device = decision.shortage.nomination is not None or uid in self._pods.exiting_profilers
+        awaits_device = decision.shortage.is_ending or uid in self._pods.exiting_profilers
         memory.is_profiling_stalled = not awaits_device and not any(profile.is_advancing for profile in missing)
         self._needs_cycle |= memory.is_profiling_stalled and not was_stalled and demand.is_blocked
         quota_note = describe_exhausted_quota(demand.constraints)

@@ -116,6 +116,10 @@ class Demand:
     """See `Holdings.ready_pods`."""
     observed_rate: float | None = None
     """See `ReplicaDemand.observed_rate`."""
+    peak_rate: float | None = None
+    """See `ClusterState.peak_rates`."""
+    vacated: frozenset[Slot] = frozenset()
+    """See `DeviceRequest.vacated`."""
     runtime_release: int = CURRENT_RELEASE
     """The release of its pods' runtime, on which their sidecars depend."""
     legacy_problem: Problem | None = None
@@ -173,12 +177,37 @@ def get_device_limit(spec: EnsembleSpec, problem: Problem, max_devices: int | No
     return max_devices or spec.devices.max or default
 
 
+@dataclass(frozen=True, slots=True)
+class MovableReplicas:
+    """The ready replicas that may be moved for the sake of others."""
+
+    for_waiting_pods: frozenset[int] = frozenset()
+    for_consolidation: frozenset[int] = frozenset()
+    """Those on an autoscaler's nodes, or marked as safe to evict."""
+
+
+def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes: Mapping[str, Node]) -> MovableReplicas:
+    """Return the replicas whose spec and pods allow a move."""
+    notes, rollout = spec.placement.annotations, spec.rollout
+    forbidden = notes.get(SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
+    if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
+        return MovableReplicas()
+    anywhere = notes.get(SAFE_TO_EVICT) == "true"
+    movable = [pod for pod in pods if pod.serving and pod.ready and pod.movable]
+    removable = [pod for pod in movable if anywhere or _is_on_removable_nodes(pod, nodes)]
+    return MovableReplicas(frozenset(pod.replica for pod in movable), frozenset(pod.replica for pod in removable))
+
+
+def _is_on_removable_nodes(pod: AdoptedPod, nodes: Mapping[str, Node]) -> bool:
+    return all(device.node in nodes and nodes[device.node].removable for device in pod.devices)
+
+
 def build_request(
     demand: Demand,
     problem: Problem,
     rank: Rank,
     holdings: Holdings,
-    movable: frozenset[int],
+    movable: MovableReplicas,
     compute_memory: Callable[[ReplicaPlacement], Mapping[str, int]],
     max_devices: int | None = None,
 ) -> DeviceRequest:
@@ -193,6 +222,7 @@ def build_request(
         min_replicas=None if spec.autoscaling is None else spec.autoscaling.min_replicas,
         gpu_members=_gpu_only_members(demand) if spec.devices.kinds is None else {},
         observed_rate=demand.observed_rate and demand.observed_rate * rows_per_item,
+        peak_rate=demand.peak_rate,
         gpu_processes=len(problem.members) if has_process_per_member else 1,
     )
     # A pod with a share requests the host cores for one GPU, whatever its replica may grow to.
@@ -210,7 +240,8 @@ def build_request(
         max_surge=demand.max_surge,
         replans=spec.rollout.replan is Replan.WHEN_FREE and demand.max_surge > 0,
         ratios_drifted=demand.ratios_drifted,
-        movable=movable,
+        movable=movable.for_consolidation,
+        yielding=movable.for_waiting_pods if demand.max_surge > 0 else frozenset(),
         slow=demand.slow,
     )
     return DeviceRequest(
@@ -223,22 +254,8 @@ def build_request(
         host=host,
         moves=moves,
         avoided_nodes=demand.avoid,
+        vacated=demand.vacated,
         plan_only=spec.mode is Mode.PLAN_ONLY,
-    )
-
-
-def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes: Mapping[str, Node]) -> frozenset[int]:
-    """Return the replicas that consolidation may move: those on an autoscaler's nodes, or marked as safe to evict."""
-    notes, rollout = spec.placement.annotations, spec.rollout
-    forbidden = notes.get(SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
-    if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
-        return frozenset()
-    anywhere = notes.get(SAFE_TO_EVICT) == "true"
-    return frozenset(
-        pod.replica
-        for pod in pods
-        if pod.serving and pod.ready and pod.movable
-        if anywhere or all(device.node in nodes and nodes[device.node].removable for device in pod.devices)
     )
 
 

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from ensemble_operator.controller.decision import Decision, MissingProfile, ProfilingDecision
 from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.request import (
@@ -45,6 +46,8 @@ class ProfilingDemand:
     rank: Rank
     constraints: NodeConstraints
     avoided_nodes: frozenset[str]
+    vacated: frozenset[Slot]
+    """See `DeviceRequest.vacated`."""
     injected: tuple[int, int]
     """See `Demand.injected`."""
     pods: Mapping[str, ManagedPod]
@@ -122,6 +125,7 @@ def _build_request(demand: ProfilingDemand, profile: MissingProfile) -> DeviceRe
         rank=replace(demand.rank, pod_priority=demand.rank.pod_priority if has_gpu else None),
         host=host,
         avoided_nodes=demand.avoided_nodes,
+        vacated=demand.vacated,
     )
 
 

@@ -103,6 +103,8 @@ class ReplicaDemand:
     """By replica, the members that ran on GPUs and must not fall back to CPU."""
     observed_rate: float | None = None
     """With sharing: the recent peak of rows per second over all replicas, or None while it is unknown."""
+    peak_rate: float | None = None
+    """See `ClusterState.peak_rates`."""
     gpu_processes: int = 1
     """With sharing: the number of processes, and so of CUDA contexts, that a replica has on its GPU."""
     is_profiler: bool = False
@@ -209,6 +211,8 @@ class MovePolicy:
     """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
     movable: frozenset[int] = frozenset()
     """Replicas that consolidation may move."""
+    yielding: frozenset[int] = frozenset()
+    """Replicas that may move out of the way of a waiting pod."""
     slow: frozenset[int] = frozenset()
     """Replicas that are to be replaced because they are much slower than their siblings."""
 
@@ -229,6 +233,8 @@ class DeviceRequest:
     moves: MovePolicy = field(default_factory=MovePolicy)
     avoided_nodes: frozenset[str] = frozenset()
     """Nodes that rejected one of its pods despite free capacity, or on which one did not work. They are tried last."""
+    vacated: frozenset[Slot] = frozenset()
+    """`Grant.vacated` of the last cycle. While their pods exist, no further replica moves for this ensemble."""
     plan_only: bool = False
     """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
 

@@ -264,6 +264,7 @@ def _apply_scale(request: DeviceRequest, scale: Scale, sizes: _Sizes, *, has_ret
         request.moves,
         replans=request.moves.replans and not has_retiring and not scale.idle,
         movable=frozenset() if has_retiring else request.moves.movable,
+        yielding=frozenset() if has_retiring else request.moves.yielding,
     )
     return replace(request, demand=demand, moves=moves)
 
@@ -286,7 +287,7 @@ def _keep_replicas(
     # Simulating the goodput of every running plan at once would block the first cycle after a restart.
     problem = replace(request.problem, objective=Objective()) if is_sizing else request.problem
     limit = min(request.demand.max_devices, max(1, settings.max_devices // len(demand.replica_indices)))
-    moves = replace(request.moves, replans=False, movable=frozenset())
+    moves = replace(request.moves, replans=False, movable=frozenset(), yielding=frozenset())
     return demand, replace(request.with_max_devices(limit), problem=problem, moves=moves)
 
 
@@ -294,7 +295,7 @@ def keep_scale(demand: Demand, request: DeviceRequest, settings: Autoscaling) ->
     """Return the request of an ensemble whose autoscaling is paused. A lost replica gets the size of the others."""
     allowed = max(1, settings.max_devices // demand.spec.replicas)
     size = max((len(replica.devices) for replica in demand.held.values()), default=0)
-    moves = replace(request.moves, replans=False, movable=frozenset())
+    moves = replace(request.moves, replans=False, movable=frozenset(), yielding=frozenset())
     return replace(request.with_max_devices(size or min(request.demand.max_devices, allowed)), moves=moves)
 
 

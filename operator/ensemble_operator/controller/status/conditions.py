@@ -64,6 +64,7 @@ _DRIFT_MESSAGE = (
 _DIGITS = 4
 T = TypeVar("T")
 _MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
+_MOVE_MESSAGE = "waiting for a replica of another ensemble to move to other devices"
 _ROLLBACK_MESSAGE = "the previous revision keeps serving until the spec changes"
 
 
@@ -400,7 +401,11 @@ def _pending_profiles_condition(decision: Decision) -> Condition:
     names = ", ".join(f"{profile.member} on {profile.device_type}" for profile in missing)
     nomination = decision.shortage.nomination
     is_preempting = nomination is not None and nomination.profiling_pod is not None
-    if is_preempting or any(profile.can_start or profile.measuring for profile in missing):
+    if (
+        is_preempting
+        or decision.shortage.awaits_move
+        or any(profile.can_start or profile.measuring for profile in missing)
+    ):
         if awaited := _describe_profiling_wait(decision):
             return Condition(kind, "False", "AwaitingNodes", awaited)
         return Condition(kind, "False", "Profiling", f"profiling {names}")
@@ -440,6 +445,8 @@ def _planned_condition(view: StatusInput) -> Condition:
         return Condition(kind, status, decision.blocker.reason.value, decision.blocker.message)
     if decision.shortage.preempted_by is not None and decision.shortage.message is None:
         return Condition(kind, "False", "Preempted", f"preempted by {decision.shortage.preempted_by}")
+    if decision.shortage.message is not None and decision.shortage.awaits_move:
+        return Condition(kind, "False", "AwaitingDevices", _MOVE_MESSAGE)
     if decision.shortage.message is not None:
         reason = "Preempted" if decision.shortage.preempted_by else "DoesNotFit"
         by = f"preempted by {decision.shortage.preempted_by}; " if decision.shortage.preempted_by else ""

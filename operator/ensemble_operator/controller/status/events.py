@@ -34,7 +34,7 @@ _HEALTHY_STATUS: Mapping[ConditionType, str] = {
 
 The others are derived or affect all ensembles at once.
 """
-_TRANSIENT_REASONS = {"AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
+_TRANSIENT_REASONS = {"AwaitingDevices", "AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
 """Reasons that resolve without intervention."""
 _STARTUP_REASONS = {"NotReady", "FewerCopies"}
 """Reasons that are transient too, unless the number of ready replicas dropped."""

@@ -25,6 +25,7 @@ from ensemble_operator.controller.scheduler.allocation.running import claim_held
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Grant
 from ensemble_operator.controller.scheduler.allocation.turns import list_turns
+from ensemble_operator.controller.scheduler.allocation.vacating import vacate_devices
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve
@@ -80,8 +81,15 @@ def allocate(
         if turn.has_profilers:
             profiler_placer.place_blocking(turn.state)
 
-    # 3. Running replicas move to the devices that are left.
-    _move_replicas(Mover(snapshot, busy), serving)
+    # 3. Running replicas move to the devices that are left: those that must be replaced, one that is in the way of a
+    # waiting pod, those that gain from it, and those of a half-empty node.
+    mover = Mover(snapshot, busy)
+    for state in serving:
+        mover.surge(state)
+    vacate_devices(mover, serving, victims.unplaced, busy)
+    for state in serving:
+        (mover.rebalance if state.request.constraints.sharing else mover.improve)(state)
+    consolidate(mover, serving)
     mark_replaceable(snapshot, serving)
 
     # 4. PlanOnly ensembles are planned on the rest, and the other profiling pods get it.
@@ -101,15 +109,3 @@ def _rank_ensembles(requests: Iterable[DeviceRequest], profilers: Iterable[Profi
         if request.key not in by_key:  # it cannot be planned yet, so it has a rank but no replicas
             by_key[request.key] = replace(request, demand=replace(request.demand, indices=frozenset()))
     return [EnsembleState(request, profilers_by_key.get(request.key, ())) for request in rank_requests(by_key.values())]
-
-
-def _move_replicas(mover: Mover, states: list[EnsembleState]) -> None:
-    """Make the moves that prevent an interruption, then those for a better plan, then those that empty a node."""
-    for state in states:
-        mover.surge(state)
-    for state in states:
-        if state.request.constraints.sharing:
-            mover.rebalance(state)
-        else:
-            mover.improve(state)
-    consolidate(mover, states)

@@ -6,7 +6,7 @@ another were added, callers use a copy from `without` or `copy`, and drop it. A 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
@@ -142,6 +142,10 @@ class Snapshot:
             booked = overhead + compute_booked_bytes(request, node, placed.devices)
             replaced = self.free.get_replaced_bytes(node, placed.devices)
             self.free.book(node, 0, max(0, needed - booked - replaced))
+
+
+Attempt = Callable[[Snapshot], ReplicaPlacement | None]
+"""Places a waiting pod in a snapshot without booking it, or returns None if it does not fit."""
 
 
 def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, auto
 
 from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
@@ -52,6 +53,8 @@ class Grant:
     """See `Decision.sharing_note`."""
     declined_rate: float | None = None
     """The capacity of a replica on the free devices, if that is too low to add one."""
+    vacated: frozenset[Slot] = frozenset()
+    """The devices that another ensemble's replica is leaving for this one."""
     profilers: Mapping[str, tuple[Device, ...]] = field(default_factory=dict)
     """The devices of its profiling pods, by name."""
     shared_profilers: Set[str] = frozenset()
@@ -79,6 +82,7 @@ class EnsembleState:
     nomination: Nomination | None = None
     sharing_note: str | None = None
     is_replaceable: bool = False
+    vacated: frozenset[Slot] = frozenset()
     declined_rate: float | None = None
     oversized: dict[int, HostMemoryError] = field(default_factory=dict)
     """Unscheduled replicas whose nodes lack the host memory. Their pods are deleted instead of left pending."""
@@ -132,6 +136,7 @@ class EnsembleState:
             nomination=self.nomination,
             sharing_note=self.sharing_note,
             declined_rate=self.declined_rate,
+            vacated=self.vacated,
             profilers=self.profiler_devices,
             shared_profilers=self.shared_profilers,
             profiler_nomination=self.profiler_nomination,

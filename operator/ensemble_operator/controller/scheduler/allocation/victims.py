@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.controller.decision import Victim
-from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
+from ensemble_operator.controller.scheduler.allocation.snapshot import Attempt, Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder
 from ensemble_operator.controller.scheduler.allocation.turns import sort_victims
 from ensemble_operator.controller.scheduler.ledger import device_class
 from ensemble_operator.controller.scheduler.placement import doubling_sizes
 from ensemble_operator.controller.scheduler.request import ALL_VICTIMS, DeviceRequest, ReplicaPlacement
 from ensemble_runtime.config import DeviceKind
-
-Attempt = Callable[[Snapshot], ReplicaPlacement | None]
-"""Places a waiting pod in a snapshot without booking it, or returns None if it does not fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +35,8 @@ class VictimSelector:
         self._gated = [state for state in states if state.request.holdings.gated]
         self._unsettled: set[str] = set()
         """Namespaces with a nomination, or with a preemptor's replica that has no pods yet."""
+        self.unplaced: dict[EnsembleState, Attempt] = {}
+        """The first pod of each ensemble that fits neither on free devices nor on those of victims."""
 
     def record_placement(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
         """Note the quota that a preemptor will use. A dry run cannot see it until the pods exist."""
@@ -51,6 +50,7 @@ class VictimSelector:
         candidates = self._list_candidates(state, request)
         selected = self._select_victims(candidates, attempt) if candidates else None
         if selected is None:
+            self.unplaced.setdefault(state, attempt)
             return None
         placed, victims = selected
         pods = tuple(pod for victim in victims for pod in _list_victim_pods(request, victim))
