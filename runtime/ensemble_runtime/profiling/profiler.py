@@ -35,6 +35,7 @@ from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailab
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.profiling.batches import read_sample
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
+from ensemble_runtime.profiling.training_versions import check_training_versions
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
 from ensemble_runtime.util.optional_dependencies import preload
 
@@ -155,14 +156,14 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[MemberRecord | Pro
             found = dict(known)
             if sizes:
                 yield progress | {"batchSize": sizes[0]}
-            for record in (
-                _measure_sizes(subject, device, _disjoint_peers(device, request.peers), sizes, known) if sizes else ()
-            ):
-                found[record["batchSize"]] = record
-                yield {**key, **record}
-                if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
-                    seen.add(record["batchSize"])
-                    yield progress | {"batchSize": sizes[len(seen)], "done": done + len(seen)}
+            peers = _disjoint_peers(device, request.peers)
+            with check_training_versions(member, model.path):
+                for record in _measure_sizes(subject, device, peers, sizes, known) if sizes else ():
+                    found[record["batchSize"]] = record
+                    yield {**key, **record}
+                    if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
+                        seen.add(record["batchSize"])
+                        yield progress | {"batchSize": sizes[len(seen)], "done": done + len(seen)}
             if request.folds:
                 yield from _profile_fusion(subject, device, found, key)
             done += len(sizes)
