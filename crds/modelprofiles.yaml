@@ -57,7 +57,8 @@ spec:
                 required:
                 - sha256
               deviceType:
-                description: Device type, e.g. NVIDIA-A100-SXM4-40GB, or cpu-1 for one core.
+                description: Device type, e.g. NVIDIA-A100-SXM4-40GB, or cpu-1-amx for one core with the instruction set amx,
+                  avx512bf16, avx512 or avx2. A profile of cpu-1 applies to every core that has none of its own.
                 maxLength: 128
                 pattern: ^[A-Za-z0-9][A-Za-z0-9_.:-]*$
                 type: string

@@ -79,7 +79,12 @@ class ModelProfileSpec(Schema):
     """The measured costs of one model on one type of device at one precision."""
 
     model: ProfiledModel
-    device_type: DeviceType = Field(description="Device type, e.g. NVIDIA-A100-SXM4-40GB, or cpu-1 for one core.")
+    device_type: DeviceType = Field(
+        description=(
+            "Device type, e.g. NVIDIA-A100-SXM4-40GB, or cpu-1-amx for one core with the instruction set amx, "
+            "avx512bf16, avx512 or avx2. A profile of cpu-1 applies to every core that has none of its own."
+        )
+    )
     precision: Precision = Field(Precision.FP32, description="Floating-point precision of the measurement.")
     partition: Partition | None = Field(
         None,

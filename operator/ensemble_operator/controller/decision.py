@@ -37,6 +37,7 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point, Profile
+from ensemble_operator.profiles.table import list_profile_types
 from ensemble_runtime.config import DeviceKind, Partition
 from ensemble_runtime.config.analysis import Analysis
 from ensemble_runtime.errors import EnsembleError
@@ -182,6 +183,8 @@ class MissingProfile:
     """Name of the profiling pod."""
     known: tuple[Point, ...] = ()
     """Points that were measured earlier, if only the fusion costs are missing."""
+    known_type: str | None = None
+    """The device type of the stored profile with those points."""
     needs_gpu_node: bool = False
     """For transforms, whether only tainted GPU nodes can run the profiling pod."""
     is_essential: bool = False
@@ -254,6 +257,11 @@ class Candidate(PendingSpec):
     """The profiles of its new models, by member and device type."""
     estimates: Mapping[str, str] = field(default_factory=dict)
     """See `RolloutState.estimates`."""
+
+    def get_profile(self, member: str, device_type: str) -> Profile | None:
+        """Return the profile of a member's new model that applies to a device type, or None."""
+        keys = ((member, type_) for type_ in list_profile_types(device_type))
+        return next((self.profiles[key] for key in keys if key in self.profiles), None)
 
 
 @dataclass(frozen=True, slots=True)

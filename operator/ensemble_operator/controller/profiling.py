@@ -7,6 +7,7 @@ import time
 from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.controller.backoff import Backoff
@@ -33,7 +34,7 @@ from ensemble_operator.manifests.profiling import RowSize, build_profiling_objec
 from ensemble_operator.manifests.revision import Runtime
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
-from ensemble_operator.planner.variants.partitioning import is_pair
+from ensemble_operator.planner.variants.partitioning import is_pair, pair_type
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import (
     dump_profile_spec,
@@ -259,15 +260,19 @@ class ProfilingManager:
             (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
             return []
         self.backoff.reset(pod_key)
-        uri = partition = None
+        uri = partition = known_type = None
         rows = _annotated_rows(pod, profiles)
         if wanted is not None:
             one, missing = wanted
             rows = one.profiling.rows or rows
             uri = _get_unpinned_uri(one, missing)
             partition = missing.key[-1]
+            known_type = missing.known_type
         # A pair's profile needs the partition objective, which only the requesting ensemble provides.
-        kept = [replace(profile, partition=partition) for profile in profiles]
+        kept = [
+            replace(profile, partition=partition, device_type=_get_measured_type(profile, pod, known_type))
+            for profile in profiles
+        ]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
 
@@ -304,6 +309,18 @@ def _list_unused_objects(
             if (seen := cache.get(resource, *key)) is not None:
                 deletions.append(ProfilingDeletion(resource, *key, seen.uid))
     return deletions
+
+
+def _get_measured_type(profile: Profile, pod: ManagedPod, known_type: str | None) -> str:
+    """Return the device type of a result with its instruction set, which the runtime does not report.
+
+    The result for a stored profile that only lacked fusion costs keeps that profile's type.
+    """
+    types = [device.type for device in pod.devices]
+    if not types or profile.device_type == known_type:
+        return profile.device_type
+    planned = types[0] if len(types) == 1 else pair_type(*types[:2])
+    return planned if to_generic_type(planned) == profile.device_type else profile.device_type
 
 
 def _get_final_message(pod: ManagedPod) -> str:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from ensemble_operator.api.cpu_types import make_cpu_type, to_generic_type
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import assign_slot_names
 from ensemble_operator.inventory.node import InventorySource, Node
-from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config import DeviceKind, core_count
 
 _MEMORY_GRANULARITY = 64 * 2**20
 _MAX_RESERVED_BYTES = 4 * 2**30
@@ -34,14 +35,9 @@ def compute_pod_millis(cores: int, gpus: int) -> int:
     return MILLIS * cores + GPU_EXCLUSIVE_MILLIS * gpus if cores else GPU_MILLIS * max(1, gpus)
 
 
-def is_cpu_type(device_type: str) -> bool:
-    """Return whether a device type is a set of cores, or a pair of two."""
-    return device_type.startswith("cpu-")
-
-
 def count_cores(device: Device) -> int:
     """Return the number of cores of a CPU device, or 0 for other devices."""
-    return int(device.type.removeprefix("cpu-")) if device.kind is DeviceKind.CPU else 0
+    return core_count(to_generic_type(device.type)) if device.kind is DeviceKind.CPU else 0
 
 
 def build_cpu_devices(
@@ -69,7 +65,7 @@ def build_cpu_devices(
     count = count if limit is None else min(count, limit)
     kept = set(held)
     named = assign_slot_names("cpu", count + len(kept), kept, first=node.first_slot)
-    kind, type_ = DeviceKind.CPU, f"cpu-{cores_per_device}"
+    kind, type_ = DeviceKind.CPU, make_cpu_type(cores_per_device, node.labels)
     source = InventorySource.STATIC if node.source is InventorySource.STATIC else "Node"
     # The price of a GPU node is attributed to its GPUs.
     price = (node.price or 0.0) * MILLIS * cores_per_device / node.cpu_millis if not node.devices else 0.0

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.inventory.device import Device, GpuShare
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.serving import MAX_TRANSFORM_WORKERS
@@ -90,11 +91,12 @@ def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels
             "name": d.whole.name,
             "node": d.node,
             "kind": d.kind.value,
-            "type": d.type,
+            "type": to_generic_type(d.type),  # an older operator can read no other
             "memoryBytes": d.whole.memory_bytes,
             "cores": list(d.cores),
             "uuid": d.uuid,
             "source": d.source,
+            **({"specificType": d.type} if d.type != to_generic_type(d.type) else {}),
             **({"driver": d.driver} if d.driver else {}),
             **({"awaits": dict(d.awaits)} if d.awaits else {}),
             **({"slots": d.slots} if d.slots else {}),
@@ -221,7 +223,7 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
                 name=str(d["name"]),
                 node=node if node and d.get("awaits") else str(d["node"]),
                 kind=DeviceKind(d["kind"]),
-                type=str(d["type"]),
+                type=_parse_type(d),
                 memory_bytes=int(d["memoryBytes"]),
                 cores=tuple(d["cores"]),
                 uuid=d["uuid"],
@@ -235,6 +237,12 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
         return tuple(_parse_share(device, d.get("share")) for device, d in zip(devices, listed, strict=True))
     except (KeyError, TypeError, AttributeError, OverflowError) as error:
         raise ValueError(f"annotation {DEVICES}: {error!r}") from error
+
+
+def _parse_type(device: Mapping[str, Any]) -> str:
+    generic = str(device["type"])
+    specific = str(device.get("specificType", generic))
+    return specific if to_generic_type(specific) == generic else generic
 
 
 def parse_cells(annotations: Mapping[str, str], node: str = "") -> tuple[Cell, ...]:

@@ -14,9 +14,8 @@ from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.planner.variants.partitioning import pair_types, possible_pair_types
 from ensemble_operator.profiles.profile import Profile
-from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
+from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, list_profile_types
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, Partition
-from ensemble_runtime.config.base import legacy_device_types
 from ensemble_runtime.config.combination import default_stages, stage_count
 from ensemble_runtime.config.sizes import can_share_gpu_process
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
@@ -217,13 +216,17 @@ def _select_profiles(
 def _collect_interference(
     spec: EnsembleSpec, digests: Mapping[str, str], profiles: ProfileTable, devices: Sequence[Device]
 ) -> dict[tuple[str, str, str], float]:
-    types = {name: device.type for device in devices for name in legacy_device_types(device.type)}
+    types: dict[str, set[str]] = {}
+    for device in devices:
+        for profiled_type in list_profile_types(device.type):
+            types.setdefault(profiled_type, set()).add(device.type)
     names: dict[str, list[str]] = {}
     for member in spec.members:
         names.setdefault(digests[member.name], []).append(member.name)
     return {
-        (types.get(device_type, device_type), a, b): factor
-        for (device_type, one, other), factor in profiles.interference.items()
+        (device_type, a, b): factor
+        for (profiled_type, one, other), factor in profiles.interference.items()
+        for device_type in types.get(profiled_type, (profiled_type,))
         for a in names.get(one, ())
         for b in names.get(other, ())
         if a != b

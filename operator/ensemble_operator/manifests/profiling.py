@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.manifests import labels, model_volumes
@@ -29,7 +29,7 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.variants.partitioning import pair_type
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import dump_known_point, parse_point, parse_transform_facts
-from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec, core_count
+from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.util.termination_message import unpack
@@ -260,7 +260,7 @@ def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resource
     """Request the device. A CPU device gets all of its memory that the quota allows, since the need is unknown."""
     if device.kind is DeviceKind.CPU:
         most = max(_MIN_MEMORY_BYTES, min(device.memory_bytes, rules.most.get(MEMORY, device.memory_bytes)))
-        return Resources(1000 * core_count(device.type), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True)
+        return Resources(1000 * count_cores(device), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True)
     gpus = ((get_resource_name(device), 1),) if device.driver is None else ()
     return Resources(GPU_MILLIS, GPU_PROFILER_BYTES, _SHARED_MEMORY_BYTES, gpus, False, memory_limited=False)
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ensemble_operator.inventory.cpu import MILLIS, compute_pod_millis
+from ensemble_operator.inventory.cpu import MILLIS, compute_pod_millis, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.inventory.pools import get_pod_group
@@ -19,7 +19,7 @@ from ensemble_operator.manifests.prediction_log import compute_writer_bytes
 from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point
-from ensemble_runtime.config import IN_FLIGHT, DeviceKind, RuntimeConfig, core_count
+from ensemble_runtime.config import IN_FLIGHT, DeviceKind, RuntimeConfig
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES
 
@@ -127,7 +127,7 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
         config: The pod's configuration, which determines the size of the arena.
         torch: Whether the image contains torch.
     """
-    cores = sum(core_count(device.type) for device in part.of(DeviceKind.CPU))
+    cores = sum(count_cores(device) for device in part.of(DeviceKind.CPU))
     gpus = part.of(DeviceKind.GPU)
     shared = _round_up_to_mib(shared_memory_bound(config)) + MIB
     cells, loading = _compute_cell_requests(part, plan, config)

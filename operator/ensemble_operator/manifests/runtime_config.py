@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
@@ -170,7 +171,7 @@ def to_runtime_device(device: Device) -> config.Device:
     return config.Device(
         name=device.name,
         kind=device.kind,
-        type=device.type,
+        type=to_generic_type(device.type),
         memory_bytes=device.memory_bytes,
         cores=device.cores,
         uuid=device.uuid,

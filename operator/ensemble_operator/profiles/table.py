@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any
 
+from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.profile import ModelProfile, ProfiledTransform
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_runtime.config import Partition
@@ -47,7 +49,7 @@ class ProfileTable:
 
     def get(self, digest: str, device_type: str, precision: str, partition: Partition | None = None) -> Profile | None:
         """Return a profile, or None. A pair profile without a partition objective applies to any objective."""
-        for name in (device_type, *legacy_device_types(device_type)):
+        for name in list_profile_types(device_type):
             kept = (digest, name, precision)
             if found := self.profiles.get((*kept, partition)) or self.profiles.get((*kept, None)):
                 return found
@@ -74,6 +76,13 @@ class ProfileTable:
             if lacking := {size for size in want.batch_sizes if size < most or size == min(want.batch_sizes)} - there:
                 missing.setdefault(want.key, set()).update(lacking)
         return tuple(ProfileRequest(*key[:3], tuple(sorted(sizes)), key[3]) for key, sizes in missing.items())
+
+
+@lru_cache(maxsize=1024)
+def list_profile_types(device_type: str) -> tuple[str, ...]:
+    """Return the types whose profiles apply to a device type, the most accurate first."""
+    generic = to_generic_type(device_type)
+    return tuple(dict.fromkeys((device_type, generic, *legacy_device_types(generic))))
 
 
 def build_table(profiles: Iterable[Profile]) -> ProfileTable:

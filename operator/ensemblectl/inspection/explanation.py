@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.remedies import REMEDIES, unadvised
@@ -129,7 +130,7 @@ def _read_status_matrix(cluster: Cluster, body: KubeObject) -> tuple[Problem, Ce
     nodes = {node.name: node for node in read_inventory(cluster, cluster.pods(all_namespaces=True)).nodes}
     devices, cells = [], Cells()
     for row in body["status"]["matrix"]:
-        node, cores = nodes.get(row["node"]), re.fullmatch(r"cpu-(\d+)", row["type"])
+        node, cores = nodes.get(row["node"]), re.fullmatch(r"cpu-(\d+)", to_generic_type(row["type"]))
         if node is None:
             raise ManifestError(f"the plan uses node {row['node']}, which does not exist; wait for a new plan")
         known = {device.name: device for device in node.devices}

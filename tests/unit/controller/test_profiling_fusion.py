@@ -1,6 +1,7 @@
 """Background profiling of fusion costs, whose pods must not hold devices without running."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -14,6 +15,7 @@ from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
 from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests.labels import annotate_devices
 from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
@@ -92,3 +94,20 @@ def test_result_extends_the_profile_and_keeps_its_uri(waiting):
     assert kept["spec"]["architecture"] == "1" * 16
     assert [point.get("furtherSeconds") for point in kept["spec"]["points"]] == [3e-5, None]
     assert kept["metadata"]["annotations"]["ensembles.dev/uri"] == URI
+
+
+@pytest.mark.parametrize("known_type", ["cpu-1", "cpu-1-amx"])
+def test_result_on_a_labelled_node_extends_the_profile_that_lacked_it(waiting, known_type):
+    """Otherwise that profile would be measured again and again."""
+    (lacks,) = waiting.profiling.background
+    waiting = replace(waiting, profiling=ProfilingDecision(background=(replace(lacks, known_type=known_type),)))
+    point = {"digest": DIGEST, "deviceType": "cpu-1", "precision": "FP32", "batchSize": 1, "seconds": 1e-4}
+    ended = {"name": "runtime", "state": {"terminated": {"exitCode": 0, "message": pack([point | {"memoryBytes": 1}])}}}
+    body = pod(phase="Succeeded", containerStatuses=[ended])
+    body["metadata"]["annotations"] = annotate_devices([replace(CORE, type="cpu-1-amx")], [])
+    cache = ObjectCache()
+    cache.observe(PODS, body)
+
+    ((_, stored),) = ProfilingManager().next_actions([waiting], cache, IMAGES, 0.0).store
+
+    assert stored["spec"]["deviceType"] == known_type

@@ -416,7 +416,7 @@ def _check_memory(
         free[where] -= get_cell_bytes(cell, plan) if on_cpu else get_incremental_bytes(cell, plan)
         if member not in loads:
             continue
-        profile = candidate.profiles.get((member, device.type))
+        profile = candidate.get_profile(member, device.type)
         if profile is None:
             needed[where] += get_cell_bytes(cell, plan)
         elif (point := profile.at(size)) is not None:

@@ -87,6 +87,7 @@ from ensemble_operator.controller.scheduler.profiles import (
     find_missing_profiles,
     is_servable,
     list_free_pair_types,
+    list_planning_devices,
     profiles_for_scale_up,
     should_wait_for_profiles,
 )
@@ -380,9 +381,7 @@ class _SchedulingCycle:
         """Return the draft with its device request, or with its plans if the devices are simulated."""
         offer = context.offer
         is_fallback = draft.decision.outcome is Outcome.FALL_BACK
-        devices = (*(d for replica in demand.held.values() for d in replica.devices), *offer.kinds, *offer.ahead)
-        # for duplicate names, the current inventory wins
-        kinds = tuple({(d.node, d.name): d for d in devices}.values())
+        kinds = list_planning_devices((d for replica in demand.held.values() for d in replica.devices), offer)
         if not kinds:
             return draft.wait(explain_no_devices(context.constraints, self._capacity))
         try:

@@ -9,6 +9,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from copy import copy as shallow_copy
 from dataclasses import dataclass, replace
 
+from ensemble_operator.api.cpu_types import make_cpu_type
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.quota import get_gpu_quota_name
 from ensemble_operator.controller.scheduler.request import DeviceRequest
@@ -239,7 +240,8 @@ class Ledger:
             cores = (left - millis) // (MILLIS * constraints.cores_per_device)
             count = min(cores, (free_bytes - size) // memory)
             if count > 0:
-                found[DeviceClass(DeviceKind.CPU, f"cpu-{constraints.cores_per_device}", memory)] = count
+                type_ = make_cpu_type(constraints.cores_per_device, self.nodes[node].labels)
+                found[DeviceClass(DeviceKind.CPU, type_, memory)] = count
         return found
 
     def offers(self, constraints: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Mapping[str, Offer]:

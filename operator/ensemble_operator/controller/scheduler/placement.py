@@ -9,11 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from ensemble_operator.api.cpu_types import is_cpu_type
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, Offer, device_class, sum_offers
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
-from ensemble_operator.inventory.cpu import MILLIS, is_cpu_type
+from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner import Plan, PlanMember, Problem

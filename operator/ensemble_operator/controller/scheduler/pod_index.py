@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
 
+from ensemble_operator.api.cpu_types import make_cpu_type, to_generic_type
 from ensemble_operator.controller.decision import ClusterState, ObjectKey
 from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
+from ensemble_operator.inventory.cpu import count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind
@@ -40,6 +44,7 @@ class PodIndex:
             is_leftover = managed[key].has_ended and managed[key].uid in state.stuck_pods
             if pod is None or is_leftover:
                 continue
+            pod = _add_instruction_sets(pod, state)
             self.all.append(pod)
             self.keys[pod.uid] = key
             self.by_owner[pod.owner].append(pod)
@@ -53,6 +58,24 @@ class PodIndex:
         namespaces = {namespace for namespace, _ in state.ensembles}
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""
+
+
+def _add_instruction_sets(pod: AdoptedPod, state: ClusterState) -> AdoptedPod:
+    """Give a pod's generic CPU devices the type of their node, for which its next model will be profiled."""
+    if not any(device.kind is DeviceKind.CPU for device in pod.devices):
+        return pod
+    devices = tuple(_add_instruction_set(device, state) for device in pod.devices)
+    return pod if devices == pod.devices else replace(pod, devices=devices)
+
+
+def _add_instruction_set(device: Device, state: ClusterState) -> Device:
+    node = state.nodes.get(("", device.node))
+    if device.kind is not DeviceKind.CPU or node is None or device.type != to_generic_type(device.type):
+        return device
+    with suppress(ValueError):  # a malformed annotation
+        type_ = make_cpu_type(count_cores(device), node.labels)
+        return device if type_ == device.type else replace(device, type=type_)
+    return device
 
 
 def _is_exiting_profiler(pod: ManagedPod) -> bool:

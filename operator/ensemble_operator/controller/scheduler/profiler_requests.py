@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from ensemble_operator.api.cpu_types import is_cpu_type
 from ensemble_operator.controller.decision import Decision, MissingProfile, ProfilingDecision
 from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -25,7 +26,7 @@ from ensemble_operator.controller.scheduler.request import (
     Urgency,
 )
 from ensemble_operator.inventory.constraints import NodeConstraints
-from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, is_cpu_type
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.profiling import GPU_PROFILER_BYTES
 from ensemble_operator.planner import PlanMember, Problem

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ensemble_operator.api.cpu_types import is_cpu_type, to_generic_type
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import (
@@ -20,7 +21,7 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, awaited_po
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import sample_devices
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
-from ensemble_operator.inventory.cpu import MILLIS, is_cpu_type
+from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.simulated import build_simulated_devices
@@ -96,6 +97,18 @@ class DeviceCatalog:
             if device.type not in types
         }
         return AvailableDevices(kinds, supply, tuple(ahead.values()))
+
+
+def list_planning_devices(held: Iterable[Device], offer: AvailableDevices) -> tuple[Device, ...]:
+    """Return a device of each type that an ensemble holds or may use. For one name, the current inventory wins."""
+    devices = {(device.node, device.name): device for device in held}
+    for device in (*offer.kinds, *offer.ahead):
+        before = devices.get((device.node, device.name), device)
+        if before.type != device.type and to_generic_type(before.type) == to_generic_type(device.type):
+            # Only the node's labels have changed, and the running plan still needs the profiles of its type.
+            devices[before.node, before.type] = replace(before, name=before.type)
+        devices[device.node, device.name] = device
+    return tuple(devices.values())
 
 
 class RowSizes:
@@ -289,7 +302,8 @@ def find_missing_fusion_costs(
         member = next(member for member in selected if member.precision == key.precision)
         name = make_profiling_name(key.key, hash_profiling_inputs(spec, member))
         one = MissingProfile(key.key, member.name, None, failures.get(name), name in pods, pod=name, known=key.known)
-        found.append(one)
+        stored = known.get(*key.key)
+        found.append(replace(one, known_type=stored.device_type if stored else None))
     return tuple(found)
 
 

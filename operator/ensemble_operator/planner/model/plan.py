@@ -8,6 +8,7 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
+from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.cpu import GPU_MILLIS, MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
@@ -258,4 +259,4 @@ def round_off_noise(value: float) -> float:
 
 def _format_location(device: Device) -> str:
     pod_group = get_pod_group(device)
-    return pod_group if pod_group == device.node else f"{pod_group}:{device.type}"
+    return pod_group if pod_group == device.node else f"{pod_group}:{to_generic_type(device.type)}"
