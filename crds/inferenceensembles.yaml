@@ -2293,7 +2293,8 @@ spec:
                   replan:
                     default: WhenFree
                     description: 'WhenFree: if free devices would serve better, start a replanned replica there and delete
-                      the old one when the new one is ready. Never: keep a replica''s plan until it loses a device.'
+                      the old one when the new one is ready. Never: keep a replica''s plan until it loses a device. With the
+                      strategy Recreate, only a replica that may share a GPU is replanned.'
                     enum:
                     - Never
                     - WhenFree

@@ -112,7 +112,8 @@ class Rollout(Schema):
         Replan.WHEN_FREE,
         description=(
             "WhenFree: if free devices would serve better, start a replanned replica there and delete the old "
-            "one when the new one is ready. Never: keep a replica's plan until it loses a device."
+            "one when the new one is ready. Never: keep a replica's plan until it loses a device. With the strategy "
+            "Recreate, only a replica that may share a GPU is replanned."
         ),
     )
     in_place: bool | None = optional(

@@ -52,6 +52,7 @@ from ensemble_operator.controller.scheduler.demand import (
     allocate_rolling,
     build_constraints,
     build_request,
+    can_replan,
     find_held_devices,
     find_movable_replicas,
     find_runtime_release,
@@ -246,9 +247,7 @@ class _SchedulingCycle:
         draft, context = self._survey(record, selection, outcome)
         if selection.rollout.pod_revision is None:
             return draft.block(BlockReason.WAITING, _describe_unknown_digests(spec, digests))
-        is_stalled = self._cache.ensembles[record.uid].is_profiling_stalled
-        should_wait = should_wait_for_profiles(context.needed, context.offer, is_stalled=is_stalled)
-        if should_wait and self._is_first_start(record.uid, selection):
+        if context.is_profiling and self._should_wait_for_profiles(context, selection):
             return draft.block(BlockReason.WAITING, "waiting for profiles")
         if self._should_wait_for_profilers(record.uid, selection):
             # Background profiling would take the device that the rollout waits for.
@@ -258,10 +257,15 @@ class _SchedulingCycle:
         # 4. Request devices.
         return self._request_devices(draft, context, self._build_demand(context, selection))
 
-    def _is_first_start(self, uid: str, selection: Selection) -> bool:
-        """Return whether a spec for real devices has never served, and its ensemble has no serving pod."""
+    def _should_wait_for_profiles(self, context: _Context, selection: Selection) -> bool:
+        """Return whether a spec for real devices has never served, and lacks profiles that are worth waiting for."""
+        uid = context.record.uid
         is_running = selection.has_served or any(pod.serving for pod in self._pods.by_owner[uid])
-        return not is_running and not selection.spec.devices.simulated
+        if is_running or selection.spec.devices.simulated:
+            return False
+        is_stalled = self._cache.ensembles[uid].is_profiling_stalled
+        may_move = can_replan(selection.spec)
+        return should_wait_for_profiles(context.needed, context.offer, is_stalled=is_stalled, can_replan=may_move)
 
     def _should_wait_for_profilers(self, uid: str, selection: Selection) -> bool:
         """Return whether a rollout is about to start while its profiling pods are still freeing their devices.

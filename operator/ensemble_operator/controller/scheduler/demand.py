@@ -149,6 +149,17 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
     )
 
 
+def can_replan(spec: EnsembleSpec) -> bool:
+    """Return whether a running replica may move to better devices.
+
+    Recreate would stop it first. That is worth it only for a replica that may outgrow its share of a GPU.
+    """
+    rollout = spec.rollout
+    if rollout.strategy is Strategy.RECREATE and spec.devices.sharing is None:
+        return False
+    return rollout.replan is Replan.WHEN_FREE and rollout.surge_limit(spec.replicas) > 0
+
+
 def find_runtime_release(history: Iterable[SpecRevisionRecord], pod_revision: PodRevision) -> int:
     """Return the runtime release of a pod revision that has served. Any other may get the current one."""
     for stored in history:
@@ -238,7 +249,7 @@ def build_request(
     moves = MovePolicy(
         surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
         max_surge=demand.max_surge,
-        replans=spec.rollout.replan is Replan.WHEN_FREE and demand.max_surge > 0,
+        replans=can_replan(spec) and demand.max_surge > 0,
         ratios_drifted=demand.ratios_drifted,
         movable=movable.for_consolidation,
         yielding=movable.for_waiting_pods if demand.max_surge > 0 else frozenset(),

@@ -221,11 +221,13 @@ def list_free_pair_types(left: Ledger, constraints: NodeConstraints) -> set[str]
     return types
 
 
-def should_wait_for_profiles(needed: Sequence[MissingProfile], offer: AvailableDevices, *, is_stalled: bool) -> bool:
+def should_wait_for_profiles(
+    needed: Sequence[MissingProfile], offer: AvailableDevices, *, is_stalled: bool, can_replan: bool
+) -> bool:
     """Return whether a new ensemble waits for more profiles, instead of starting with those that it has.
 
-    It starts once all members are profiled on one device type. It waits only for a GPU instead of a CPU, and for a
-    pair, and only while these are being measured.
+    It starts once all members are profiled on one device type. While other profiles are being measured, it waits for
+    a GPU instead of a CPU and for a pair, and for all of them if it could not move later.
     """
     pending = [profile.device_type for profile in needed if profile.last_error is None]
     if not pending:
@@ -234,7 +236,7 @@ def should_wait_for_profiles(needed: Sequence[MissingProfile], offer: AvailableD
         return True
     if is_stalled:
         return False
-    if any(map(is_pair, pending)):
+    if not can_replan or any(map(is_pair, pending)):
         return True
     complete = {device.type for device in offer.kinds} - {profile.device_type for profile in needed}
     awaits_gpu = not all(map(is_cpu_type, pending))

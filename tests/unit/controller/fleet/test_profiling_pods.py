@@ -47,6 +47,19 @@ def test_ensemble_does_not_start_on_cpu_while_its_gpu_is_being_profiled(fleet):
     assert fleet.compute_capacities("new") == [A100.rate]
 
 
+@pytest.mark.parametrize(("replan", "first_node"), [("WhenFree", "t4"), ("Never", "a100")])
+def test_ensemble_waits_for_a_running_profile_only_if_it_could_not_move_later(fleet, replan, first_node):
+    fleet.add_node("a100", A100)
+    fleet.add_node("t4", T4)
+    fleet.add_ensemble("new", profiled=(T4,), rollout={"replan": replan})
+
+    fleet.run(60)
+
+    first = next(pod for pod in fleet.api.created_pods if not is_profiler(pod))
+    assert labels.parse_devices(first["metadata"]["annotations"])[0].node == first_node
+    assert fleet.list_serving_nodes("new") == ["a100"]
+
+
 def test_ensemble_starts_on_cpu_if_no_gpu_is_free_to_profile(fleet):
     fleet.add_node("node", A100)
     fleet.add_ensemble("holder")

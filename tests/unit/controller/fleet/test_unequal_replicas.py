@@ -85,6 +85,20 @@ def test_fixed_replicas_are_all_placed_and_the_rate_shows_the_slowest(fleet):
     assert fleet.get_condition("model", "Degraded")["status"] == "False", "a slower type is no fault"
 
 
+@pytest.mark.parametrize(("strategy", "node"), [("RollingUpdate", "a100"), ("Recreate", "t4")])
+def test_replica_moves_to_a_faster_type_only_without_a_gap(fleet, strategy, node):
+    fleet.add_node("t4", T4)
+    fleet.add_ensemble("model", rollout={"strategy": strategy})
+    fleet.run(30)
+    counts = []
+    fleet.after_round = lambda: counts.append(len(fleet.list_endpoints("model")))
+
+    fleet.add_node("a100", A100)
+    fleet.run(40)
+
+    assert fleet.list_serving_nodes("model") == [node] and min(counts) == 1
+
+
 def start_two_replicas(fleet, **spec):
     """Return the machine of the first replica. There is no spare device."""
     first = fleet.add_node("first", A100)
