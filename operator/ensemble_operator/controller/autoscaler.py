@@ -318,7 +318,7 @@ class Autoscaler:
         self._reconciler.update_loads(record.uid, [poll.to_load() for poll in polls])
         sample = compute_sample([(poll.before, poll.after) for poll in polls], spec, now)
         healthy = [(poll.before, poll.after) for poll in polls if not self._reconciler.is_slow(poll.pod)]
-        if len(healthy) == len(polls):
+        if len(healthy) in (0, len(polls)):
             return sample
         of_healthy = compute_sample(healthy, spec, now)
         return replace(sample, backlog=of_healthy.backlog, is_slow=of_healthy.is_slow)

@@ -697,11 +697,10 @@ class _SchedulingCycle:
         if isinstance(spec, InvalidSpec) or spec.devices.simulated:
             return None
         constraints = self._add_quota(record.namespace, self._build_constraints(key, spec))
-        rank = self._build_rank(record, spec, constraints)
         return ProfilingDemand(
             key="/".join(key),
             profiling=decision.profiling,
-            rank=replace(rank, preempts=False) if spec.mode is Mode.PLAN_ONLY else rank,
+            rank=self._build_rank(record, spec, constraints),
             constraints=constraints,
             avoided_nodes=self._find_avoided_nodes(record.uid),
             vacated=self._cache.ensembles[record.uid].vacated - self._pods.stuck_slots,
@@ -710,6 +709,7 @@ class _SchedulingCycle:
             is_blocked=decision.blocker is not None,
             is_waiting=self._cache.ensembles[record.uid].is_waiting,
             has_serving_pods=any(pod.serving for pod in self._pods.by_owner[record.uid]),
+            is_plan_only=spec.mode is Mode.PLAN_ONLY,
         )
 
     def _complete_profiling(self, key: ObjectKey, decision: Decision, allocation: Allocation) -> Decision:

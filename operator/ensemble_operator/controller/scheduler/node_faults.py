@@ -45,7 +45,7 @@ class NodeFaults:
         unready = {pod.uid for pod in pods if not pod.ready}
         self._recorded &= unready
         self._due_at = {uid: due for uid, due in self._due_at.items() if uid in unready}
-        self.record_failures((pod for pod in pods if _has_failed_repeatedly(pod)), now)
+        self.record_failures((pod for pod in pods if pod.uid in self._due_at or _has_failed_repeatedly(pod)), now)
         self._faults = {key: fault for key, fault in self._faults.items() if self._is_in_effect(key, fault, now)}
         return dict(self._faults)
 

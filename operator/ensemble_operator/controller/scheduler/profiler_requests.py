@@ -58,6 +58,7 @@ class ProfilingDemand:
     is_waiting: bool
     """Whether it did not fit on the profiled types in the last cycle."""
     has_serving_pods: bool
+    is_plan_only: bool
 
 
 def list_profiler_requests(demands: Collection[ProfilingDemand]) -> list[ProfilerRequest]:
@@ -93,7 +94,7 @@ def _list_missing(demand: ProfilingDemand) -> Iterator[ProfilerRequest]:
         request = _build_request(demand, profile)
         pod = demand.pods.get(profile.pod)
         if pod is None:
-            may_displace = not has_pod and (profile.is_essential or is_down)
+            may_displace = not (has_pod or demand.is_plan_only) and (profile.is_essential or is_down)
             yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace)
         elif _is_rejected(pod, demand.avoided_nodes):
             yield ProfilerRequest(profile.pod, _refund_quota(request, pod), urgency, is_move=True)
