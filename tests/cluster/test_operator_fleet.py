@@ -1,0 +1,108 @@
+"""A mixed, full and partly broken fleet on a real control plane. tests/unit/controller/fleet has more situations."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from ensemble_runtime.errors import DeviceUnavailableError
+from ensemble_runtime.util.termination_message import pack
+from support.testbed.client import Manifest
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import A100, Space, digest, is_ready
+from support.testbed.processes import wait_for
+
+pytestmark = pytest.mark.timeout(300)
+T4 = "Tesla-T4"
+NODES = (
+    gpu_node("fleet-a100", count=1),
+    gpu_node("fleet-t4-1", T4, count=1, memory_mib=15360, labels={"type": "t4"}),
+    gpu_node("fleet-t4-2", T4, count=1, memory_mib=15360, labels={"type": "t4"}),
+)
+ON_T4 = {"nodeSelector": {"type": "t4"}}
+
+
+def list_serving_nodes(space: Space, name: str) -> list[str]:
+    pods = (pod for pod in space.pods(name) if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "shard")
+    return sorted(pod["spec"]["nodeName"] for pod in pods if is_ready(pod))
+
+
+def finish_profiling(space: Space, kwok: Kwok, name: str, member: str, device_type: str) -> None:
+    def list_scheduled() -> list[Manifest]:
+        return [pod for pod in space.pods(name) if pod["spec"].get("nodeName")]
+
+    wait_for(lambda: len(list_scheduled()) == 1, "a profiling pod on a node")
+    point = {"digest": digest(member), "deviceType": device_type, "precision": "FP32", "memoryBytes": 2**30}
+    kwok.finish(list_scheduled()[0], message=pack([point | {"batchSize": size, "seconds": 0.01} for size in (1, 8)]))
+
+
+def test_new_model_starts_although_another_type_is_busy(space: Space, kwok: Kwok) -> None:
+    space.profiles("a", device_type=T4)
+    space.apply("holder", {"a": 1.0}, replicas=2, placement=ON_T4)
+    space.wait("holder", "UpToDate")
+
+    space.apply("new", {"unknown": 1.0})
+    finish_profiling(space, kwok, "new", "unknown", A100)
+
+    space.wait("new", "UpToDate")
+    assert list_serving_nodes(space, "new") == ["fleet-a100"]
+
+
+def test_urgent_new_model_preempts_a_surplus_replica_to_profile(space: Space, kwok: Kwok) -> None:
+    space.profiles("a", device_type=T4)
+    space.apply("several", {"a": 1.0}, replicas=2, placement=ON_T4)
+    space.wait("several", "UpToDate")
+    space.apply("single", {"a": 1.0})
+    space.wait("single", "UpToDate")
+    (single,) = space.pods("single")
+
+    space.apply("urgent", {"unknown": 1.0}, priority=5, preemption="LowerPriority", placement=ON_T4)
+    finish_profiling(space, kwok, "urgent", "unknown", T4)
+
+    space.wait("urgent", "UpToDate")
+    assert len(list_serving_nodes(space, "several")) == 1
+    assert [pod["metadata"]["uid"] for pod in space.pods("single")] == [single["metadata"]["uid"]]
+
+
+def test_pod_leaves_a_node_whose_gpu_fails_and_the_node_is_named(space: Space, kwok: Kwok) -> None:
+    space.profiles("a", device_type=T4)
+    space.apply("digits", {"a": 1.0}, placement=ON_T4)
+    space.wait("digits", "UpToDate")
+    (pod,) = space.pods("digits")
+    assert pod["spec"]["nodeName"] == "fleet-t4-1"
+
+    kwok.crash(pod, DeviceUnavailableError.exit_code, "CUDA cannot be initialized")
+
+    wait_for(lambda: list_serving_nodes(space, "digits") == ["fleet-t4-2"], "a ready pod on the other node")
+    space.wait("digits", "NodesAvoided")
+    _, reason, message = space.condition("digits", "NodesAvoided")
+    assert reason == "DeviceFailure" and "fleet-t4-1" in message
+
+    def has_event() -> bool:
+        return any(event["reason"] == reason and "fleet-t4-1" in event["message"] for event in space.events())
+
+    wait_for(has_event, "an Event that names the node")
+    command = [sys.executable, "-m", "ensemblectl.cli.main", "inventory", "-o", "json"]
+    environment = {**os.environ, "KUBECONFIG": str(space.plane.kubeconfig())}
+    nodes = json.loads(subprocess.check_output(command, env=environment, timeout=100))
+    noted = [node["name"] for node in nodes if any(f"{space.namespace}/digits" in note for note in node["notes"])]
+    assert noted == ["fleet-t4-1"]
+
+
+def test_small_model_leaves_the_only_large_gpu(space: Space) -> None:
+    space.profiles("a", device_type=T4, seconds=0.008)
+    for device_type in (A100, T4):
+        space.profiles("large", device_type=device_type, memory_mib=30_000)
+    space.apply("small", {"a": 1.0}, objective={"goal": "FewestDevices", "rate": 5})
+    space.wait("small", "UpToDate")
+    assert list_serving_nodes(space, "small") == ["fleet-a100"]
+
+    space.apply("large", {"large": 1.0})
+
+    space.wait("large", "UpToDate")
+    assert list_serving_nodes(space, "large") == ["fleet-a100"] and list_serving_nodes(space, "small") == ["fleet-t4-1"]
+    assert not [event for event in space.events() if event["reason"] == "DoesNotFit"]
