@@ -242,7 +242,7 @@ class _StepBuilder:
         """Return the old pods that must stop first: each set with a blocking pod, and with Recreate all of them."""
         blocking_sets = {(pod.revision, pod.plan) for pod in blocking}
         conflicting = [pod for pod in old if (pod.revision, pod.plan) in blocking_sets]
-        can_surge_for_drain = move is not None and move.is_draining and not conflicting
+        can_surge_for_drain = move is not None and move.is_draining and not _is_serving(conflicting)
         if self._strategy is Strategy.RECREATE and not can_surge_for_drain:
             return old
         return conflicting

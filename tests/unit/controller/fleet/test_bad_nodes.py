@@ -126,6 +126,21 @@ def test_move_to_a_faster_bad_node_is_cancelled(fleet):
     assert list_avoided(fleet) == ["bad"] and fleet.list_pods("model") == before
 
 
+@pytest.mark.parametrize("strategy", ["RollingUpdate", "Recreate", "OnDelete"])
+def test_drain_passes_a_bad_node_without_a_gap(fleet, strategy):
+    fleet.add_node("home", A100)
+    fleet.add_ensemble("model", rollout={"strategy": strategy})
+    fleet.run(30)
+    fleet.add_node("bad", A100, is_broken=True)
+    fleet.add_node("good", A100)
+    require_an_endpoint(fleet)
+
+    fleet.cordon("home")
+    fleet.run(70)
+
+    assert fleet.list_serving_nodes("model") == ["good"]
+
+
 def test_crashing_tenant_takes_no_node_from_another(fleet):
     fleet.add_node("fast", A100, 2)
     fleet.add_node("slower", T4, 2)
