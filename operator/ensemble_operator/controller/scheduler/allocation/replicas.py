@@ -89,9 +89,12 @@ class ReplicaPlacer:
         request = restrict_to_gpus(state.request, index)
         trial = self._snapshot.copy()
         trial.release(request, held.devices)
-        if index not in request.holdings.starting:  # a pod that fails on its node is deleted before the next one starts
-            request = refund_pod_quota(request, held.devices)
-        for candidate in (request, replace(request, avoided_nodes=frozenset())):
+        if index in request.holdings.starting:
+            candidates = [request, replace(request, avoided_nodes=frozenset())]
+        else:
+            # Its pod runs, so another avoided node would be no better. If it fails, it stops before the next starts.
+            candidates = [refund_pod_quota(request, held.devices)]
+        for candidate in candidates:
             try:
                 placed = place_for_gain(trial, state, index, candidate, held.running)
             except EnsembleError:
@@ -100,6 +103,10 @@ class ReplicaPlacer:
             if placed.running != held.running and not is_failed_pool:
                 self._snapshot.release(request, held.devices)
                 self._start(state, index, placed)
+                # The old pods keep their devices until they are gone.
+                self._snapshot.claim(
+                    request, (d for d in held.devices if (d.node, d.name) in request.holdings.pod_slots)
+                )
                 return True
         return False
 

@@ -93,15 +93,20 @@ def _list_movable(snapshot: Snapshot, state: EnsembleState) -> Iterator[Holder]:
     movable = state.kept & holdings.up_to_date & request.moves.yielding
     if not movable or holdings.starting or state.waiting is not None or request.constraints.sharing:
         return
-    planned = {(index, placed.plan.digest) for index, placed in state.placed.items()}
-    if planned != {(index, digest) for index, digest, _ in holdings.ready_pods}:
-        return
     host = request.host
     free = snapshot.free.count_all_free(request.constraints, host.pod_millis, host.pod_bytes, host.gpu_millis)
+    free_kinds = {device_class.kind for device_class in free}
+    if not free_kinds or not _is_settled(state):
+        return
     for index in sorted(movable, reverse=True):
-        kinds = {device.kind for device in state.placed[index].devices}
-        if any(kind.kind in kinds for kind in free):
+        if any(device.kind in free_kinds for device in state.placed[index].devices):
             yield Holder(state, index)
+
+
+def _is_settled(state: EnsembleState) -> bool:
+    """Return whether the ready pods are exactly those of the plans."""
+    planned = {(index, placed.plan.digest) for index, placed in state.placed.items()}
+    return planned == {(index, digest) for index, digest, _ in state.request.holdings.ready_pods}
 
 
 def _meets_objective(request: DeviceRequest, before: ReplicaPlacement, moved: ReplicaPlacement) -> bool:
