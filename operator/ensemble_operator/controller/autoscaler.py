@@ -93,7 +93,8 @@ class _Poll(NamedTuple):
     after: PodCounters
 
     def to_load(self) -> PodLoad:
-        before, after = self.before, self.after
+        before = self.before
+        after = self.after
         return PodLoad(
             self.pod,
             elapsed=after.time - before.time,

@@ -74,7 +74,7 @@ from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.pod_index import PodIndex
 from ensemble_operator.controller.scheduler.profiler_requests import (
     ProfilingDemand,
-    apply_profiler_grant,
+    apply_profiler_grants,
     list_profiler_requests,
     list_uncollected_devices,
 )
@@ -102,12 +102,11 @@ from ensemble_operator.controller.scheduler.request import (
     index_cells,
 )
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler, keep_scale
-from ensemble_operator.controller.scheduler.shortfall import describe_exhausted_quota, explain_no_devices
+from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
 from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.scheduler.transforms import (
     assign_transform_cores,
     find_missing_transform_profile,
-    needs_gpu_node,
 )
 from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
@@ -716,23 +715,17 @@ class _SchedulingCycle:
         """Return a decision with the devices of its profiling pods, and record whether profiling has stalled."""
         uid = self._cluster.state.ensembles[key].uid
         memory = self._cache.ensembles[uid]
-        was_stalled, memory.is_profiling_stalled = memory.is_profiling_stalled, False
         demand = self._profiling_demands.get(key)
         if demand is None:
+            memory.is_profiling_stalled = False
             return decision
-        if (grant := allocation.grants.get(demand.key)) is not None:
-            decision = apply_profiler_grant(decision, grant)
-        missing = tuple(
-            replace(one, needs_gpu_node=needs_gpu_node(allocation.left, demand.constraints))
-            if one.is_transform
-            else one
-            for one in decision.profiling.missing
-        )
+        decision = apply_profiler_grants(decision, demand, allocation)
         awaits_device = decision.shortage.is_ending or uid in self._pods.exiting_profilers
-        memory.is_profiling_stalled = not awaits_device and not any(profile.is_advancing for profile in missing)
-        self._needs_cycle |= memory.is_profiling_stalled and not was_stalled and demand.is_blocked
-        quota_note = describe_exhausted_quota(demand.constraints)
-        return replace(decision, profiling=replace(decision.profiling, missing=missing, quota_note=quota_note))
+        is_stalled = not awaits_device and not any(profile.is_advancing for profile in decision.profiling.missing)
+        if is_stalled and demand.is_blocked and not memory.is_profiling_stalled:
+            self._needs_cycle = True  # it may start with the profiles that it has
+        memory.is_profiling_stalled = is_stalled
+        return decision
 
     def _list_free_pair_types(
         self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints

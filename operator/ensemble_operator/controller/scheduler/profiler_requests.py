@@ -14,7 +14,7 @@ from ensemble_operator.api.cpu_types import is_cpu_type
 from ensemble_operator.controller.decision import Decision, MissingProfile, ProfilingDecision
 from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.rollout.strategy import Slot
-from ensemble_operator.controller.scheduler.allocation import Grant
+from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
@@ -25,6 +25,8 @@ from ensemble_operator.controller.scheduler.request import (
     ReplicaDemand,
     Urgency,
 )
+from ensemble_operator.controller.scheduler.shortfall import describe_exhausted_quota
+from ensemble_operator.controller.scheduler.transforms import needs_gpu_node
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
@@ -128,6 +130,7 @@ def _build_request(demand: ProfilingDemand, profile: MissingProfile) -> DeviceRe
         host=host,
         avoided_nodes=demand.avoided_nodes,
         vacated=demand.vacated,
+        plan_only=demand.is_plan_only,
     )
 
 
@@ -143,10 +146,13 @@ def _build_problem(types: tuple[str, ...]) -> Problem:
     return Problem(tuple(devices), tuple(members))
 
 
-def apply_profiler_grant(decision: Decision, grant: Grant) -> Decision:
+def apply_profiler_grants(decision: Decision, demand: ProfilingDemand, allocation: Allocation) -> Decision:
     """Return the decision with the devices of its profiling pods, and with the preemption that one of them awaits."""
+    grant = allocation.grants.get(demand.key) or Grant({})
 
     def assign(profile: MissingProfile) -> MissingProfile:
+        if profile.is_transform:
+            return replace(profile, needs_gpu_node=needs_gpu_node(allocation.left, demand.constraints))
         if profile.pod in grant.shared_profilers:
             return replace(profile, measuring=True)
         devices = grant.profilers.get(profile.pod)
@@ -156,6 +162,7 @@ def apply_profiler_grant(decision: Decision, grant: Grant) -> Decision:
         decision.profiling,
         missing=tuple(map(assign, decision.profiling.missing)),
         background=tuple(map(assign, decision.profiling.background)),
+        quota_note=describe_exhausted_quota(demand.constraints),
     )
     shortage = replace(decision.shortage, nomination=decision.shortage.nomination or grant.profiler_nomination)
     return replace(decision, profiling=profiling, shortage=shortage)

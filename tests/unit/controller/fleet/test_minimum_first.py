@@ -4,6 +4,7 @@ import pytest
 
 from support.fleet.hardware import A100
 
+pytestmark = pytest.mark.lengthy
 AUTOSCALED = {"objective": {"p99Ms": 200}, "autoscaling": {"maxDevices": 3}}
 URGENT = {"preemption": "LowerPriority", "placement": {"priorityClassName": "high"}}
 

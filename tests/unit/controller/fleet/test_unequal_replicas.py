@@ -5,6 +5,7 @@ import pytest
 from support.fleet.hardware import A100, L4, T4
 from support.sample_objects import pool
 
+pytestmark = pytest.mark.lengthy
 AUTOSCALED = {"objective": {"p99Ms": 400}, "autoscaling": {"maxDevices": 8}}
 URGENT = {"preemption": "LowerPriority", "placement": {"priorityClassName": "high"}}
 

@@ -4,6 +4,7 @@ import pytest
 
 from support.fleet.hardware import A100, LARGE, T4
 
+pytestmark = pytest.mark.lengthy
 AUTOSCALED = {"objective": {"p99Ms": 400}, "autoscaling": {"maxDevices": 1}}
 FEWEST_DEVICES = {"objective": {"goal": "FewestDevices", "rate": 5, "p99Ms": 400}}
 
