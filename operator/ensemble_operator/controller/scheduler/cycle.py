@@ -503,8 +503,10 @@ class _SchedulingCycle:
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
 
     def _build_rank(self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints) -> Rank:
-        # The device of an exiting profiling pod may be the one that the ensemble needs.
-        frees_device = record.uid in self._pods.exiting_profilers
+        # The ensemble takes a free device before that of a victim, who would then have been evicted for nothing.
+        faulty_nodes = self._cluster.node_faults.get(record.uid, ())
+        vacates_faulty_node = any(node in faulty_nodes for node in self._pods.vacating_nodes.get(record.uid, ()))
+        frees_device = vacates_faulty_node or record.uid in self._pods.exiting_profilers
         is_trusted = self._scheduler.trust_spec_priority
         return Rank(
             priority=spec.priority,

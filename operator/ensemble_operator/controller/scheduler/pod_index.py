@@ -37,6 +37,8 @@ class PodIndex:
         """The devices of pods that are still terminating after their deadline."""
         self.exiting_profilers: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         """By the UID of their ensemble, the profiling pods that still hold devices, but will soon free them."""
+        self.vacating_nodes: dict[str | None, set[str]] = defaultdict(set)
+        """By the UID of an ensemble, the nodes on which its terminating pods will soon free devices."""
         by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for key in sorted(managed):
             pod = cache.adopt(managed[key].uid, managed[key])
@@ -51,13 +53,19 @@ class PodIndex:
             by_namespace[key[0]].append(pod)
             if not managed[key].has_ended:
                 self.held_devices += pod.devices
-            if _is_exiting_profiler(managed[key]):
-                self.exiting_profilers[pod.owner].append(pod)
-            if pod.uid in state.stuck_pods:
-                self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
+            self._record_exit(pod, managed[key], is_stuck=pod.uid in state.stuck_pods)
         namespaces = {namespace for namespace, _ in state.ensembles}
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""
+
+    def _record_exit(self, pod: AdoptedPod, managed: ManagedPod, *, is_stuck: bool) -> None:
+        """Record whether a pod is about to free its devices, or overdue."""
+        if _is_exiting_profiler(managed):
+            self.exiting_profilers[pod.owner].append(pod)
+        if is_stuck:
+            self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
+        elif managed.deleting:
+            self.vacating_nodes[pod.owner] |= {device.node for device in pod.devices}
 
 
 def _add_instruction_sets(pod: AdoptedPod, state: ClusterState) -> AdoptedPod:

@@ -199,3 +199,21 @@ def test_only_node_is_named_until_its_pod_recovers(fleet):
     fleet.run(60)
 
     assert fleet.list_endpoints("model") and len(fleet.api.created_pods) == 1 and not list_avoided(fleet)
+
+
+def test_pod_that_retries_its_bad_node_preempts_nobody(fleet):
+    fleet.add_node("good", A100, 2)
+    fleet.add_ensemble("other")
+    fleet.run(30)
+    before = fleet.list_endpoints("other")
+    dying = fleet.add_node("dying", A100)
+    urgent = {"preemption": "LowerPriority", "placement": {"priorityClassName": "high"}}
+    fleet.add_ensemble("model", replicas=2, rollout={"progressTimeoutSeconds": 60}, **urgent)
+    fleet.run(30)
+    created = len(fleet.api.created_pods)
+
+    dying.is_broken = True
+    fleet.run(200, round_seconds=2)
+
+    assert len(fleet.api.created_pods) > created
+    assert fleet.list_endpoints("other") == before and not fleet.list_events("other", "Preempted")
