@@ -463,6 +463,7 @@ class _SchedulingCycle:
     def _complete(self, key: ObjectKey, draft: Draft, allocation: Allocation, frozen: Frozen) -> Decision:
         """Return an ensemble's decision with the result of the allocation."""
         if draft.request is None:
+            self._forget_unclaimed_grant(key)
             return draft.decision
         demand, request = draft.request
         self._record_waiting(demand, allocation.grants.get(request.key), draft.decision.profiling)
@@ -477,6 +478,12 @@ class _SchedulingCycle:
         if options is not None and grant.declined_rate is not None:
             options = replace(options, placed=len(grant.plans), declined_goodput=grant.declined_rate)
         return replace(decision, scaling=replace(decision.scaling, options=options))
+
+    def _forget_unclaimed_grant(self, key: ObjectKey) -> None:
+        """Drop the last grant of an ensemble that has neither a request nor pods, since others may take its devices."""
+        uid = self._cluster.state.ensembles[key].uid
+        if not any(pod.serving for pod in self._pods.by_owner[uid]):
+            self._cache.ensembles[uid].replicas = {}
 
     def _build_request(self, demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
         """Build an ensemble's request, with its rank among tenants and the state of its pods."""
