@@ -56,6 +56,10 @@ class FleetApi(ApiServer):
             self.created_pods.append(stored)
         return stored
 
+    async def create(self, body: Body) -> None:
+        if get_key(body) not in self.objects:
+            self.store(body)
+
     async def delete(self, resource: Resource, namespace: str, name: str, uid: str, **options: Any) -> Body | None:
         if options.get("immediately"):
             self.remove((resource.kind, namespace, name))
@@ -139,6 +143,9 @@ class Fleet:
         )
         self.nodes.schedule(pod)
         return pod
+
+    def count_foreign_gpus(self, machine: Machine) -> int:
+        return sum(pod["spec"].get("nodeName") == machine.name for pod in self.api.list_objects("Pod", "batch"))
 
     def add_ensemble(
         self, name: str, *models: Model, profiled: tuple[GpuType, ...] = (*GPU_TYPES.values(),), **spec: Any

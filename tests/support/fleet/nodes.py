@@ -42,6 +42,11 @@ def is_serving_pod(pod: Body) -> bool:
     return pod["metadata"].get("labels", {}).get(labels.COMPONENT) == labels.SERVING
 
 
+def get_pod_set(pod: Body) -> tuple[str, str]:
+    """Return what the pods of one replica have in common: the namespace, and the name without the shard's number."""
+    return pod["metadata"]["namespace"], pod["metadata"]["name"].rpartition("-")[0]
+
+
 def _get_requests(pod: Body) -> tuple[int, int]:
     """Return the GPUs and the millicores of a pod."""
     requests = pod["spec"]["containers"][0]["resources"]["requests"]
@@ -70,6 +75,13 @@ class Nodes:
     def list_free_gpus(self, machine: Machine) -> list[int]:
         used = {gpu for container in self._list_containers(machine) for gpu in container.gpus}
         return [gpu for gpu in range(machine.gpus) if gpu not in used]
+
+    def is_starting(self, pod: Body) -> bool:
+        """Return whether a pod is about to be scheduled, to become ready, or to fail for the first or second time."""
+        container = self.containers.get(pod["metadata"]["uid"])
+        if container is None:
+            return "status" not in pod
+        return not is_available(pod) and container.failures < 2 and is_live(pod) and self._has_ready_shards(pod)
 
     def remove_pod(self, pod: Body) -> None:
         self._api.remove(get_key(pod))
@@ -123,11 +135,26 @@ class Nodes:
             return
         elif has_broken_gpu or CRASHING_IMAGE in get_image(pod):
             self._crash(pod, container)
+        elif not self._has_ready_shards(pod):
+            if is_available(pod):
+                self._api.update(pod, {"status": {"conditions": [self._build_ready("False")]}})
         elif not is_available(pod):
             running = {"name": "runtime", "started": True, "restartCount": container.failures, "state": {"running": {}}}
             self._api.update(
                 pod, {"status": {"conditions": [self._build_ready("True")], "containerStatuses": [running]}}
             )
+
+    def _has_ready_shards(self, pod: Body) -> bool:
+        """Return False for a head whose replica has a member that no ready pod runs."""
+        if pod["metadata"]["labels"][labels.ROLE] != labels.HEAD:
+            return True
+        namespace = pod["metadata"]["namespace"]
+        ensemble = self._api.objects["InferenceEnsemble", namespace, namespace]
+        shards = [other for other in self._api.list_objects("Pod", namespace) if get_pod_set(other) == get_pod_set(pod)]
+        members = set()
+        for shard in (pod, *filter(is_available, shards)):
+            members.update(member for _, member, _ in labels.parse_cells(shard["metadata"]["annotations"]))
+        return len(members) == len(ensemble["spec"]["members"])
 
     def _build_ready(self, status: str) -> Body:
         return {"type": "Ready", "status": status, "lastTransitionTime": self._api.now.isoformat()}

@@ -1,0 +1,64 @@
+"""Random histories of a fleet. CONTRIBUTING.md explains how to run more, and how to replay one."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from support.fleet.simulation import simulate
+from support.releases import ROOT, extract_release
+
+SEEDS = (*range(20), 1013, 1042, 1048)
+"""Seed 10 and the last three have found faults."""
+RELEASE_WITH_FINDINGS = "5f9acb54"
+PREEMPTION_HISTORY = """
+from support.fleet.cluster import simulate_fleet
+from support.fleet.hardware import A100
+from support.fleet.invariants import Invariants
+
+with simulate_fleet() as fleet:
+    invariants = Invariants(fleet)
+    fleet.add_node("node", A100, 4)
+    fleet.add_ensemble("older", replicas=3)
+    fleet.add_ensemble("younger")
+    fleet.run(60)
+    fleet.add_ensemble("urgent", preemption="LowerPriority", placement={"priorityClassName": "high"})
+    fleet.run(60)
+print(*invariants.violations)
+"""
+"""A history that is too rare among the random ones."""
+
+
+def run_with_earlier_release(directory, *arguments):
+    source = extract_release(RELEASE_WITH_FINDINGS, directory)
+    paths = (source / "operator", source / "runtime", ROOT / "tests")
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
+    return subprocess.run([sys.executable, *arguments], env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("seed", SEEDS)
+def test_invariants_hold(seed):
+    assert simulate(seed) == []
+
+
+@pytest.mark.slow
+def test_simulation_finds_the_faults_of_an_earlier_release(tmp_path):
+    run = run_with_earlier_release(tmp_path, "-m", "support.fleet.simulation", "--seeds", "45", "--seconds", "3600")
+
+    assert set(re.findall(r"^seed \d+: ([^:]+):", run.stdout, re.MULTILINE)) >= {
+        "profiling stuck beside free GPUs",
+        "pods stuck beside free GPUs",
+        "good revision rolled back",
+        "rate overstated",
+        "growth before a minimum",
+    }, run.stdout + run.stderr
+
+
+@pytest.mark.slow
+def test_invariants_find_the_preemption_order_of_an_earlier_release(tmp_path):
+    run = run_with_earlier_release(tmp_path, "-c", PREEMPTION_HISTORY)
+
+    assert "younger lost its only replica, and older kept several" in run.stdout, run.stdout + run.stderr
