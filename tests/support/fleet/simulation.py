@@ -45,6 +45,8 @@ class History:
         self._random = random.Random(seed)
         self._log = log
         self._numbers = itertools.count()
+        self._broken_sets: set[tuple[str, str]] = set()
+        """The pod sets with a pod on a broken node. That pod is recreated at every progress deadline."""
 
     def run(self) -> list[InvariantError]:
         """Return the violations."""
@@ -202,11 +204,10 @@ class History:
         """Return the UIDs of the serving pods, without those of replicas that have a pod on a broken node."""
         pods = [pod for pod in self._fleet.api.list_objects("Pod") if is_serving_pod(pod)]
         broken_nodes = {name for name, machine in self._fleet.nodes.machines.items() if machine.is_broken}
-        excluded = set()
         for pod in pods:
             if any(device.node in broken_nodes for device in labels.parse_devices(pod["metadata"]["annotations"])):
-                excluded.add(get_pod_set(pod))
-        return {pod["metadata"]["uid"] for pod in pods if get_pod_set(pod) not in excluded}
+                self._broken_sets.add(get_pod_set(pod))
+        return {pod["metadata"]["uid"] for pod in pods if get_pod_set(pod) not in self._broken_sets}
 
 
 class _ErrorLog(logging.Handler):
