@@ -13,6 +13,7 @@ from ensemble_runtime.config.analysis import Verdict
 
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
+MAX_AVOIDED_NODES = 16
 MAX_ENGINES = 16
 MAX_IMAGES = 8
 MAX_SCALING_DECISIONS = 5
@@ -46,6 +47,15 @@ class ConditionType(StrEnum):
     """The ensemble serves, and further replicas wait for devices. Present only while True."""
     SCALING_ACTIVE = "ScalingActive"
     """The built-in autoscaler can follow the load. Present only with `spec.autoscaling`."""
+    NODES_AVOIDED = "NodesAvoided"
+    """The ensemble's pods did not work on some nodes, which are now its last choice. Present only while True."""
+
+
+class FaultReason(StrEnum):
+    """Why an ensemble avoids a node."""
+
+    DEVICE_FAILURE = "DeviceFailure"
+    SLOW_REPLICA = "SlowReplica"
 
 
 class Condition(Schema):
@@ -103,6 +113,13 @@ class LastFailure(Schema):
     container: Text = Field(description="Name of the container.")
     exit_code: int = Field(description="The container's exit code.")
     message: LongText = Field(description="The container's termination message.")
+
+
+class AvoidedNode(Schema):
+    """A node on which a pod of the ensemble did not work."""
+
+    node: Text = Field(description="Name of the node.")
+    reason: Text = Field(description=f"{' or '.join(FaultReason)}.")
 
 
 class SeenInventory(Schema):
@@ -208,7 +225,12 @@ class EnsembleStatus(Schema):
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")
     nodes: int | None = Field(None, ge=0, description="Nodes that the plan uses.")
     rate: float | None = Field(
-        None, ge=0, description="Predicted throughput in rows per second, or with `transforms` in items per second."
+        None,
+        ge=0,
+        description=(
+            "Predicted throughput in rows per second, or with `transforms` in items per second. The Service spreads "
+            "requests evenly, so this is the number of replicas times the throughput of the slowest."
+        ),
     )
     observed_rate: float | None = Field(
         None, ge=0, description="Observed throughput in rows per second, updated when it changes by more than 10%."
@@ -221,5 +243,8 @@ class EnsembleStatus(Schema):
     )
     endpoints: tuple[Text, ...] = Field((), max_length=8, description="URLs of the ensemble.")
     last_failure: LastFailure | None = Field(None, description="The most recent container failure.")
+    avoided_nodes: tuple[AvoidedNode, ...] | None = Field(
+        None, max_length=MAX_AVOIDED_NODES, description="Nodes that the ensemble uses only if no other has capacity."
+    )
     preempted_by: Text | None = Field(None, description="NAMESPACE/NAME of the ensemble that preempted this one.")
     inventory: SeenInventory | None = Field(None, description="Devices that were available to the planner.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 from typing import TypeVar
@@ -16,6 +16,7 @@ from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
+from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.policy.autoscaling import ScalingOptions
 from ensemble_operator.inventory.constraints import VolumeRecord
@@ -36,7 +37,8 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_runtime.config import Partition
+from ensemble_operator.profiles.table import list_profile_types
+from ensemble_runtime.config import DeviceKind, Partition
 from ensemble_runtime.config.analysis import Analysis
 from ensemble_runtime.errors import EnsembleError
 
@@ -52,6 +54,19 @@ _V = TypeVar("_V")
 
 ProfileKey = tuple[str, str, str, Partition | None]
 """Model digest (its URI if unknown), device type, precision, and for a device pair the partition objective."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFault:
+    """The reason why a pod did not work on a node."""
+
+    reason: FaultReason
+    message: str
+    pod: str
+    """The UID of that pod."""
+    pod_revision: PodRevision
+    should_replace: bool = False
+    """Whether that pod still serves, and is to get a successor on other devices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +90,8 @@ class ClusterState:
     """The last error of each profiling pod that is in backoff."""
     rejections: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """By ensemble UID and node, the reason why the node rejected a pod."""
+    node_faults: Mapping[tuple[str, str], NodeFault] = field(default_factory=dict)
+    """By ensemble UID and node."""
     preemption_failures: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """By ensemble UID and victim ensemble, the error of a preemption that is in backoff."""
     reached: Mapping[str, StageRatios] = field(default_factory=dict)
@@ -83,6 +100,8 @@ class ClusterState:
     """The autoscaler's desired scale, by ensemble UID. An absent ensemble keeps its scale."""
     traffic: Mapping[str, float] = field(default_factory=dict)
     """For ensembles that share GPUs, by UID: the rows per second to provision all replicas together for."""
+    peak_rates: Mapping[str, float] = field(default_factory=dict)
+    """By ensemble UID, the recent peak of what all its replicas together have served per second, if known."""
     stuck_pods: frozenset[str] = frozenset()
     """UIDs of the pods that are still terminating after their deadline."""
     pool_shapes: str = ""
@@ -102,6 +121,7 @@ class ClusterIndex:
         self.volumes = {(volume.namespace, volume.claim): volume for volume in state.volumes.values()}
         """By namespace and name of the bound claim."""
         self.rejections = _nest(state.rejections)
+        self.node_faults = _nest(state.node_faults)
         self.preemption_failures = _nest(state.preemption_failures)
         self.profiling_failures = _nest(state.profiling_failures)
         self.profiles = {
@@ -148,7 +168,7 @@ class MissingProfile:
     key: ProfileKey
     member: str
     device: Device | None
-    """A free device to profile on (the first of a pair), or None if there is none."""
+    """The device for a new profiling pod (the first of a pair), if it has got one. An existing pod is then replaced."""
     last_error: str | None = None
     """The error of the last attempt, while retries are in backoff."""
     measuring: bool = False
@@ -163,8 +183,29 @@ class MissingProfile:
     """Name of the profiling pod."""
     known: tuple[Point, ...] = ()
     """Points that were measured earlier, if only the fusion costs are missing."""
+    known_type: str | None = None
+    """The device type of the stored profile with those points."""
     needs_gpu_node: bool = False
     """For transforms, whether only tainted GPU nodes can run the profiling pod."""
+    is_essential: bool = False
+    """Whether the member has no profile on any other available device type either."""
+
+    @property
+    def device_type(self) -> str:
+        """The type of the device or of the pair."""
+        return self.key[1]
+
+    @property
+    def is_advancing(self) -> bool:
+        """Whether its pod runs, or is about to be created on an existing node."""
+        if self.device is not None:
+            return not self.device.awaits
+        return self.measuring and self.problem is None and self.awaited_pool is None
+
+    def with_devices(self, devices: Iterable[Device]) -> MissingProfile:
+        """Return it with the device or the pair to measure it on."""
+        first, *others = sorted(devices, key=lambda device: device.kind is DeviceKind.CPU)
+        return replace(self, device=first, second=others[0] if others else None)
 
     @property
     def is_transform(self) -> bool:
@@ -217,6 +258,11 @@ class Candidate(PendingSpec):
     estimates: Mapping[str, str] = field(default_factory=dict)
     """See `RolloutState.estimates`."""
 
+    def get_profile(self, member: str, device_type: str) -> Profile | None:
+        """Return the profile of a member's new model that applies to a device type, or None."""
+        keys = ((member, type_) for type_ in list_profile_types(device_type))
+        return next((self.profiles[key] for key in keys if key in self.profiles), None)
+
 
 @dataclass(frozen=True, slots=True)
 class Victim:
@@ -238,6 +284,8 @@ class Nomination:
     replica: int
     plan: Plan
     victims: tuple[Victim, ...]
+    profiling_pod: str | None = None
+    """Set if it is this pod that gets the plan's devices, and not a replica."""
 
 
 class Outcome(Enum):
@@ -311,6 +359,8 @@ class ProfilingDecision:
     """Profiles that planning does not wait for: those of the candidate, or else estimated ones and fusion costs."""
     estimated: tuple[str, ...] = ()
     """The members for which the profile of their previous model stands in."""
+    quota_note: str = ""
+    """A clause about the namespace's quota, if that leaves no device for a profiling pod."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,6 +377,13 @@ class Shortage:
     """Replicas without a plan whose remaining pods are kept."""
     taken: frozenset[tuple[str, str]] = frozenset()
     """Node and name of the devices that stranded replicas must release: reassigned, or not the planned type."""
+    awaits_move: bool = False
+    """Whether a replica of another ensemble is moving, and then leaves its devices to this one."""
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether a preemption or a move is about to free devices for it."""
+        return self.nomination is not None or self.awaits_move
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,6 +398,8 @@ class PlacementDecision:
     """Nodes of its pods that are deleted or NotReady."""
     draining_nodes: frozenset[str] = frozenset()
     """Nodes of its pods that are cordoned or tainted for removal."""
+    node_faults: Mapping[str, NodeFault] = field(default_factory=dict)
+    """By node, the faults that the plans take into account."""
     replaceable: bool = False
     """Whether it has a single replica, and another node has a spare device that could replace it."""
     sharing_note: str | None = None

@@ -2348,7 +2348,8 @@ spec:
                   replan:
                     default: WhenFree
                     description: 'WhenFree: if free devices would serve better, start a replanned replica there and delete
-                      the old one when the new one is ready. Never: keep a replica''s plan until it loses a device.'
+                      the old one when the new one is ready. Never: keep a replica''s plan until it loses a device. With the
+                      strategy Recreate, only a replica that may share a GPU is replanned.'
                     enum:
                     - Never
                     - WhenFree
@@ -3243,7 +3244,8 @@ spec:
                 minimum: 0
                 type: integer
               rate:
-                description: Predicted throughput in rows per second, or with `transforms` in items per second.
+                description: Predicted throughput in rows per second, or with `transforms` in items per second. The Service
+                  spreads requests evenly, so this is the number of replicas times the throughput of the slowest.
                 minimum: 0
                 type: number
               observedRate:
@@ -3375,6 +3377,25 @@ spec:
                 - container
                 - exitCode
                 - message
+              avoidedNodes:
+                description: Nodes that the ensemble uses only if no other has capacity.
+                maxItems: 16
+                type: array
+                items:
+                  description: A node on which a pod of the ensemble did not work.
+                  type: object
+                  properties:
+                    node:
+                      description: Name of the node.
+                      maxLength: 1024
+                      type: string
+                    reason:
+                      description: DeviceFailure or SlowReplica.
+                      maxLength: 1024
+                      type: string
+                  required:
+                  - node
+                  - reason
               preemptedBy:
                 description: NAMESPACE/NAME of the ensemble that preempted this one.
                 maxLength: 1024

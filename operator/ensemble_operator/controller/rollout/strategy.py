@@ -51,14 +51,13 @@ class RunningPod:
     ended: bool
     """Whether it will never run again: evicted, rejected by the kubelet, completed, or its model left the cache."""
     unhealthy: bool = False
-    """Whether one of its devices is unhealthy. Until it is deleted, the node counts a healthy one as allocated to it.
-    """
+    """Whether one of its devices is unhealthy or fails. Until it is deleted, it uses up quota, or a healthy device."""
     lost: bool = False
     """Whether it lost its node or a device, so that replacing it is not a spec change."""
     placed: bool = True
     """Whether it is scheduled."""
     draining: bool = False
-    """Whether its node is cordoned or tainted for removal."""
+    """Whether it serves only until it has a successor: it is slow, or its node is cordoned or tainted for removal."""
     stuck: bool = False
     """Whether it is still terminating after its deadline."""
 
@@ -139,7 +138,7 @@ def _find_move(pod_set: DesiredPodSet, old: Sequence[RunningPod]) -> _Move | Non
     """Return why the old pods must leave their nodes or devices, or None if they need not, or the revision changes."""
     if {pod.revision for pod in old} != {pod_set.revision}:
         return None
-    is_lost = any(pod.lost for pod in old)
+    is_lost = any(pod.lost or pod.unhealthy for pod in old)
     is_draining = any(pod.draining for pod in old)
     return _Move(is_lost, is_draining) if is_lost or is_draining else None
 
@@ -243,7 +242,7 @@ class _StepBuilder:
         """Return the old pods that must stop first: each set with a blocking pod, and with Recreate all of them."""
         blocking_sets = {(pod.revision, pod.plan) for pod in blocking}
         conflicting = [pod for pod in old if (pod.revision, pod.plan) in blocking_sets]
-        can_surge_for_drain = move is not None and move.is_draining and not conflicting
+        can_surge_for_drain = move is not None and move.is_draining and not _is_serving(conflicting)
         if self._strategy is Strategy.RECREATE and not can_surge_for_drain:
             return old
         return conflicting

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
 
+from ensemble_operator.api.cpu_types import make_cpu_type, to_generic_type
 from ensemble_operator.controller.decision import ClusterState, ObjectKey
 from ensemble_operator.controller.kube.records import ManagedPod
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
+from ensemble_operator.inventory.cpu import count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind
@@ -33,6 +37,8 @@ class PodIndex:
         """The devices of pods that are still terminating after their deadline."""
         self.exiting_profilers: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         """By the UID of their ensemble, the profiling pods that still hold devices, but will soon free them."""
+        self.vacating_nodes: dict[str | None, set[str]] = defaultdict(set)
+        """By the UID of an ensemble, the nodes on which its terminating pods will soon free devices."""
         by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for key in sorted(managed):
             pod = cache.adopt(managed[key].uid, managed[key])
@@ -40,27 +46,44 @@ class PodIndex:
             is_leftover = managed[key].has_ended and managed[key].uid in state.stuck_pods
             if pod is None or is_leftover:
                 continue
+            pod = _add_instruction_sets(pod, state)
             self.all.append(pod)
             self.keys[pod.uid] = key
             self.by_owner[pod.owner].append(pod)
             by_namespace[key[0]].append(pod)
             if not managed[key].has_ended:
                 self.held_devices += pod.devices
-            if _is_exiting_profiler(managed[key]):
-                self.exiting_profilers[pod.owner].append(pod)
-            if pod.uid in state.stuck_pods:
-                self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
+            self._record_exit(pod, managed[key], is_stuck=pod.uid in state.stuck_pods)
         namespaces = {namespace for namespace, _ in state.ensembles}
         self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
         """By namespace, the millicores and bytes that admission adds to a pod."""
 
-    def list_released_devices(self) -> list[Device]:
-        """Return the devices that exiting profiling pods are about to free. A stuck pod may never free its own."""
-        devices: list[Device] = []
-        for profilers in self.exiting_profilers.values():
-            for pod in profilers:
-                devices += pod.devices
-        return [device for device in devices if (device.node, device.name) not in self.stuck_slots]
+    def _record_exit(self, pod: AdoptedPod, managed: ManagedPod, *, is_stuck: bool) -> None:
+        """Record whether a pod is about to free its devices, or overdue."""
+        if _is_exiting_profiler(managed):
+            self.exiting_profilers[pod.owner].append(pod)
+        if is_stuck:
+            self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
+        elif managed.deleting:
+            self.vacating_nodes[pod.owner] |= {device.node for device in pod.devices}
+
+
+def _add_instruction_sets(pod: AdoptedPod, state: ClusterState) -> AdoptedPod:
+    """Give a pod's generic CPU devices the type of their node, for which its next model will be profiled."""
+    if not any(device.kind is DeviceKind.CPU for device in pod.devices):
+        return pod
+    devices = tuple(_add_instruction_set(device, state) for device in pod.devices)
+    return pod if devices == pod.devices else replace(pod, devices=devices)
+
+
+def _add_instruction_set(device: Device, state: ClusterState) -> Device:
+    node = state.nodes.get(("", device.node))
+    if device.kind is not DeviceKind.CPU or node is None or device.type != to_generic_type(device.type):
+        return device
+    with suppress(ValueError):  # a malformed annotation
+        type_ = make_cpu_type(count_cores(device), node.labels)
+        return device if type_ == device.type else replace(device, type=type_)
+    return device
 
 
 def _is_exiting_profiler(pod: ManagedPod) -> bool:

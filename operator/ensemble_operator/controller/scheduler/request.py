@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -67,6 +68,11 @@ class ReplicaPlacement:
         return index_cells(self.plan.cells)
 
     @property
+    def capacity(self) -> float:
+        """The rate that it serves, within the latency target if there is one."""
+        return self.plan.end_to_end_goodput or self.plan.throughput
+
+    @property
     def score(self) -> float:
         """The plan's quality under its objective. Higher is better, and the unit depends on the goal."""
         plan, goal = self.plan, self.plan.problem.objective.goal
@@ -86,6 +92,8 @@ class ReplicaDemand:
     max_devices: int
     """Maximum number of devices per replica."""
     indices: frozenset[int] = frozenset({0})
+    min_replicas: int | None = None
+    """With autoscaling, the number beyond which replicas are growth."""
     min_devices: int = 1
     """Minimum devices of a new replica. Autoscaled replicas get equal traffic, so a smaller one would be overloaded."""
     is_autoscaled: bool = False
@@ -95,8 +103,12 @@ class ReplicaDemand:
     """By replica, the members that ran on GPUs and must not fall back to CPU."""
     observed_rate: float | None = None
     """With sharing: the recent peak of rows per second over all replicas, or None while it is unknown."""
+    peak_rate: float | None = None
+    """See `ClusterState.peak_rates`."""
     gpu_processes: int = 1
     """With sharing: the number of processes, and so of CUDA contexts, that a replica has on its GPU."""
+    is_profiler: bool = False
+    """Whether it stands for a profiling pod, which needs whole devices on one node."""
 
     @property
     def replicas(self) -> int:
@@ -199,6 +211,10 @@ class MovePolicy:
     """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
     movable: frozenset[int] = frozenset()
     """Replicas that consolidation may move."""
+    yielding: frozenset[int] = frozenset()
+    """Replicas that may move out of the way of a waiting pod."""
+    slow: frozenset[int] = frozenset()
+    """Replicas that are to be replaced because they are much slower than their siblings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +232,9 @@ class DeviceRequest:
     host: HostResources = field(default_factory=HostResources)
     moves: MovePolicy = field(default_factory=MovePolicy)
     avoided_nodes: frozenset[str] = frozenset()
-    """Nodes that rejected one of its pods despite free capacity. They are tried last."""
+    """Nodes that rejected one of its pods despite free capacity, or on which one did not work. They are tried last."""
+    vacated: frozenset[Slot] = frozenset()
+    """`Grant.vacated` of the last cycle. While their pods exist, no further replica moves for this ensemble."""
     plan_only: bool = False
     """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
 
@@ -243,6 +261,31 @@ class DeviceRequest:
     def with_max_devices(self, max_devices: int) -> DeviceRequest:
         """Return the request with another limit of devices per replica."""
         return replace(self, demand=replace(self.demand, max_devices=max_devices))
+
+
+class Urgency(Enum):
+    """What depends on a profile."""
+
+    BLOCKING = auto()
+    """An ensemble cannot start, change or grow without it."""
+    OPTIONAL = auto()
+    """It would let an ensemble that fits use another device type."""
+    BACKGROUND = auto()
+    """See `ProfilingDecision.background`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilerRequest:
+    """An ensemble's request for the devices of one profiling pod."""
+
+    pod: str
+    request: DeviceRequest
+    """Its `key` and `rank` are those of the ensemble."""
+    urgency: Urgency
+    may_displace: bool = False
+    """Whether the ensemble has no other way to be planned, so that replicas of others may have to give way."""
+    is_move: bool = False
+    """Whether the pod exists, and waits for one of the avoided nodes. It stays there if no other node fits."""
 
 
 def rank_requests(requests: Iterable[DeviceRequest]) -> list[DeviceRequest]:

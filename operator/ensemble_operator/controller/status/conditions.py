@@ -12,7 +12,14 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import unadvised
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
-from ensemble_operator.api.status import MAX_SCALING_DECISIONS, UNDECIDED_PHASES, ConditionType, RolloutPhase
+from ensemble_operator.api.status import (
+    MAX_AVOIDED_NODES,
+    MAX_SCALING_DECISIONS,
+    UNDECIDED_PHASES,
+    ConditionType,
+    FaultReason,
+    RolloutPhase,
+)
 from ensemble_operator.controller.decision import BlockReason, Decision, MissingProfile, Outcome
 from ensemble_operator.controller.kube.records import (
     GATED,
@@ -57,6 +64,7 @@ _DRIFT_MESSAGE = (
 _DIGITS = 4
 T = TypeVar("T")
 _MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
+_MOVE_MESSAGE = "waiting for a replica of another ensemble to move to other devices"
 _ROLLBACK_MESSAGE = "the previous revision keeps serving until the spec changes"
 
 
@@ -206,6 +214,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
     if view.observed.drifted:
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
     conditions += _scaling_condition(view, before)
+    conditions += _avoidance_condition(view.decision)
     ensemble, decision = view.ensemble, view.decision
     plans, generation, is_current = decision.placement.plans, view.record.generation, _is_current_spec_serving(view)
     devices = {(device.node, device.name) for plan in plans.values() for device in plan.devices}
@@ -223,7 +232,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
-        "rate": _round_significant(sum(plan.throughput for plan in plans.values())) if plans else None,
+        "rate": _round_significant(_compute_service_rate(plans)),
         "observedRate": _round_significant(view.observed.rate),
         "bottleneck": _bottleneck(plans, ensemble),
         "devices": len(devices),
@@ -236,6 +245,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         if ensemble and view.changes.steps.ready_replicas
         else [],
         "lastFailure": _last_failure(view.existing.pods) or before.get("lastFailure"),
+        "avoidedNodes": _list_avoided_nodes(decision),
         "preemptedBy": decision.shortage.preempted_by,
         "inventory": _inventory(decision),
     }
@@ -311,6 +321,23 @@ def _capacity_condition(view: StatusInput) -> list[Condition]:
     return [Condition(ConditionType.CAPACITY_LIMITED, "True", "DoesNotFit", message)]
 
 
+def _avoidance_condition(decision: Decision) -> list[Condition]:
+    """Return the NodesAvoided condition, if the ensemble's pods did not work on some nodes."""
+    faults = sorted(decision.placement.node_faults.items())[:MAX_AVOIDED_NODES]
+    if not faults:
+        return []
+    reason = min(fault.reason for _, fault in faults)
+    # The names come first, because Events are truncated.
+    names = ", ".join(node for node, _ in faults)
+    causes = "; ".join(f"on {node}, {fault.message}" for node, fault in faults)
+    return [Condition(ConditionType.NODES_AVOIDED, "True", reason.value, f"new pods avoid {names}: {causes}")]
+
+
+def _list_avoided_nodes(decision: Decision) -> list[dict[str, str]]:
+    faults = sorted(decision.placement.node_faults.items())[:MAX_AVOIDED_NODES]
+    return [{"node": node, "reason": fault.reason.value} for node, fault in faults]
+
+
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
     """Return the ScalingActive condition. After a restart, the stored one stays until the autoscaler has run."""
     kind, reason, message = ConditionType.SCALING_ACTIVE, view.scaling.reason, view.scaling.message
@@ -364,12 +391,28 @@ def _profiled_condition(decision: Decision) -> Condition:
     if stuck:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
         return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
-    waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.profiling.missing)
-    if not any(m.can_start or m.measuring for m in decision.profiling.missing):
-        return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to profile {waits}")
-    if awaited := _describe_profiling_wait(decision):
-        return Condition(kind, "False", "AwaitingNodes", awaited)
-    return Condition(kind, "False", "Profiling", f"profiling {waits}")
+    return _pending_profiles_condition(decision)
+
+
+def _pending_profiles_condition(decision: Decision) -> Condition:
+    """Return the Profiled condition of an ensemble whose missing profiles have had no error."""
+    kind = ConditionType.PROFILED
+    missing = decision.profiling.missing
+    names = ", ".join(f"{profile.member} on {profile.device_type}" for profile in missing)
+    nomination = decision.shortage.nomination
+    is_preempting = nomination is not None and nomination.profiling_pod is not None
+    if (
+        is_preempting
+        or decision.shortage.awaits_move
+        or any(profile.can_start or profile.measuring for profile in missing)
+    ):
+        if awaited := _describe_profiling_wait(decision):
+            return Condition(kind, "False", "AwaitingNodes", awaited)
+        return Condition(kind, "False", "Profiling", f"profiling {names}")
+    if decision.placement.plans and decision.blocker is None and decision.shortage.message is None:
+        return Condition(kind, "True", "Measured", f"not needed, and left until a device is free: {names}")
+    message = f"no device is free to profile {names}{decision.profiling.quota_note}"
+    return Condition(kind, "False", "NoDeviceToMeasureOn", message)
 
 
 def _get_failure_reason(failed: MissingProfile) -> str:
@@ -402,6 +445,8 @@ def _planned_condition(view: StatusInput) -> Condition:
         return Condition(kind, status, decision.blocker.reason.value, decision.blocker.message)
     if decision.shortage.preempted_by is not None and decision.shortage.message is None:
         return Condition(kind, "False", "Preempted", f"preempted by {decision.shortage.preempted_by}")
+    if decision.shortage.message is not None and decision.shortage.awaits_move:
+        return Condition(kind, "False", "AwaitingDevices", _MOVE_MESSAGE)
     if decision.shortage.message is not None:
         reason = "Preempted" if decision.shortage.preempted_by else "DoesNotFit"
         by = f"preempted by {decision.shortage.preempted_by}; " if decision.shortage.preempted_by else ""
@@ -519,7 +564,17 @@ def _degraded_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", "StuckTerminating", f"pod {min(view.changes.stuck)} is still terminating")
     if 0 < served < wanted:
         return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} replicas are ready")
-    return Condition(kind, "False", "AsPlanned")
+    return _slow_replica_condition(view)
+
+
+def _slow_replica_condition(view: StatusInput) -> Condition:
+    """Return the Degraded condition of an ensemble whose replicas are all ready."""
+    for name, pod in sorted(view.existing.pods.items()):
+        fault = view.decision.placement.node_faults.get(pod.node)
+        if fault is not None and fault.reason is FaultReason.SLOW_REPLICA and fault.pod == pod.uid and pod.is_available:
+            message = f"pod {name} on node {pod.node}: {fault.message}"
+            return Condition(ConditionType.DEGRADED, "True", fault.reason.value, message)
+    return Condition(ConditionType.DEGRADED, "False", "AsPlanned")
 
 
 def _extract_reason(problem: str) -> str:
@@ -551,6 +606,11 @@ def _is_current_spec_serving(view: StatusInput) -> bool:
     }
     current = heads if decision.outcome is Outcome.FREEZE else heads & wanted
     return bool(current) and view.changes.steps.serving == decision.rollout.pod_revision
+
+
+def _compute_service_rate(plans: Mapping[int, Plan]) -> float | None:
+    """Return the rate at which the slowest replica is saturated. The Service gives each an equal share."""
+    return len(plans) * min(plan.throughput for plan in plans.values()) if plans else None
 
 
 def _plan_hash(plans: Mapping[int, Plan]) -> str | None:

@@ -1,0 +1,104 @@
+"""What the operator remembers between cycles. None of it is needed to recover after a restart."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.rollout.diff import ObservedObjects
+from ensemble_operator.controller.rollout.history import RejectedPod
+from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.scheduler.node_faults import NodeFaults
+from ensemble_operator.controller.scheduler.rejections import NodeRejections
+from ensemble_operator.controller.scheduler.slow_replicas import PodLoad, SlowReplicas
+from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
+
+_PEAK_SECONDS = 900.0
+"""The time in which a peak of the load decays to about a third."""
+
+
+@dataclass(frozen=True, slots=True)
+class EnsembleSnapshot:
+    """All inputs for reconciling one ensemble. An unchanged snapshot needs no further work."""
+
+    record: EnsembleRecord
+    decision: Decision
+    existing: ObservedObjects
+    observed: RuntimeStats
+    contested: str | None
+    """Names a second operator that would manage the ensemble."""
+    scaling: ScalingReport
+
+
+@dataclass(slots=True)
+class EnsembleProgress:
+    """How far one ensemble is reconciled, and what its pods have reported."""
+
+    snapshot: EnsembleSnapshot | None = None
+    """The latest snapshot."""
+    reconciled: EnsembleSnapshot | None = None
+    """The snapshot that needs no further work before `due`."""
+    reconciled_at: float = 0.0
+    due: float = math.inf
+    """The monotonic time of the next progress deadline or retry."""
+    stuck_pods: frozenset[str] = frozenset()
+    """The UIDs of the pods that are still terminating after their deadline."""
+    updating_pods: list[tuple[ManagedPod, float]] = field(default_factory=list)
+    """The pods that an in-place update waits for, each with the progress deadline."""
+    rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
+    """See `ObservedObjects.rejected_pods`."""
+    stats: RuntimeStats = field(default_factory=RuntimeStats)
+    peak_rate: float | None = None
+    """See `ClusterState.peak_rates`."""
+    peak_at: float = 0.0
+
+    def record_rate(self, rate: float, now: float) -> None:
+        """Let the peak decay until `now`, and raise it to the present rate."""
+        decayed = (self.peak_rate or 0.0) * math.exp((self.peak_at - now) / _PEAK_SECONDS)
+        self.peak_rate = max(rate, decayed)
+        self.peak_at = now
+
+
+@dataclass(slots=True)
+class Memory:
+    """The results of earlier cycles and of polling. The pollers replace their part at any time, also during a cycle."""
+
+    rejections: NodeRejections
+    faults: NodeFaults = field(default_factory=NodeFaults)
+    slow_replicas: SlowReplicas = field(default_factory=SlowReplicas)
+    ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
+    """By UID."""
+    scaling: Mapping[str, ScalingReport] = field(default_factory=dict)
+    """The autoscaler's reports, by ensemble UID."""
+    reports: Mapping[str, PodReport] = field(default_factory=dict)
+    """The reports of the pods that in-place updates wait for, by UID."""
+
+    def record_loads(self, uid: str, loads: Sequence[PodLoad], now: float) -> bool:
+        """Record what an ensemble's head pods have served since their last poll. Return whether a cycle is needed."""
+        progress = self.ensembles.get(uid)
+        if progress is None or progress.snapshot is None or not loads:
+            return False
+        decision = progress.snapshot.decision
+        is_first_rate = progress.peak_rate is None
+        if len(loads) >= len(decision.placement.plans):  # otherwise a part of the load is unknown
+            progress.record_rate(sum(load.rate for load in loads), now)
+        has_faults_changed = len(loads) > 1 and self._compare_siblings(decision, loads, now)
+        return has_faults_changed or (is_first_rate and progress.peak_rate is not None)
+
+    def list_peak_rates(self) -> dict[str, float]:
+        """Return the value of `ClusterState.peak_rates`."""
+        return {uid: progress.peak_rate for uid, progress in self.ensembles.items() if progress.peak_rate is not None}
+
+    def _compare_siblings(self, decision: Decision, loads: Sequence[PodLoad], now: float) -> bool:
+        siblings = [load for load in loads if load.pod.revision == decision.rollout.pod_revision]
+        planned_rates = {index: plan.throughput for index, plan in decision.placement.plans.items()}
+        return self.slow_replicas.observe(siblings, planned_rates, now)
+
+    def retain(self, uids: set[str]) -> None:
+        """Drop the entries of all other ensembles."""
+        for uid in self.ensembles.keys() - uids:
+            del self.ensembles[uid]
