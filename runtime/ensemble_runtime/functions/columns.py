@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from datetime import date, datetime
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -126,8 +127,17 @@ def _to_categorical(column: Column, values: list[Any]) -> Any:
         for value in values:
             if value is not null:
                 codes.setdefault(value, len(codes))
-    dtype = pandas.CategoricalDtype(list(codes), ordered=column.is_ordered)
-    return pandas.Categorical.from_codes([codes.get(value, -1) for value in values], dtype=dtype)
+    is_extended = len(codes) > len(column.categories)
+    dtype = pandas.CategoricalDtype(list(codes), column.is_ordered) if is_extended else _get_categorical_dtype(column)
+    return pandas.Categorical.from_codes(np.array([codes.get(value, -1) for value in values]), dtype=dtype)
+
+
+@cache
+def _get_categorical_dtype(column: Column) -> Any:
+    """Creating a dtype takes longer than filling its column, for the rows of a batch."""
+    import pandas
+
+    return pandas.CategoricalDtype(list(column.categories or ()), ordered=column.is_ordered)
 
 
 def has_varying_dtype(column: Column) -> bool:

@@ -33,6 +33,14 @@ class Items:
         self._frame: Any = None
         self.close = weakref.finalize(self, _delete_files, self._paths)
 
+    def has_tensors(self, tensors: Tensors) -> bool:
+        """Return whether these tensors are views of the same memory as this object's."""
+        for name, own in self._tensors.items():
+            other = tensors[name]
+            if other.shape != own.shape or other.ctypes.data != own.ctypes.data:
+                return False
+        return True
+
     def make_record(self) -> dict[Any, Any]:
         """Return the first item as a record."""
         values = {column.name: decode_values(column, self._tensors)[0] for column in self._layout.columns}

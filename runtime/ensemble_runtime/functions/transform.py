@@ -36,6 +36,7 @@ from ensemble_runtime.transforms.base import (
 from ensemble_runtime.transforms.chain import count_rows
 
 _SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
+_MAX_KEPT_RECORDS = 1024
 
 
 class _RejectedByFunctionError(InvalidItemError):
@@ -169,11 +170,19 @@ def _check_shape(source: str, shape: tuple[int, ...], spec: ItemSpec) -> None:
 class _BatchedFunctions(_Functions, BatchTransform[FunctionsOptions]):
     """Runs the functions once for the records of many requests."""
 
+    _latest: Items | None = None
+    """The last small batch. Its DataFrame takes longer to build than most functions run, so `merge` reuses it."""
+
     def preprocess(self, inputs: Tensors) -> Tensors:
         return self._map_groups(inputs, {}, lambda items, _: self.make_rows(items))
 
     def merge(self, inputs: Tensors, outputs: Tensors) -> Tensors:
-        return outputs if self._combine is None else self._map_groups(inputs, outputs, self.make_results)
+        if self._combine is None:
+            return outputs
+        latest = self._latest
+        if latest is not None and latest.has_tensors(inputs):
+            return self.make_results(latest, outputs)
+        return self._map_groups(inputs, outputs, self.make_results)
 
     def _map_groups(
         self, inputs: Tensors, outputs: Tensors, function: Callable[[Items, Tensors], dict[str, Array]]
@@ -182,7 +191,10 @@ class _BatchedFunctions(_Functions, BatchTransform[FunctionsOptions]):
         record = self.layout.record
         groups = group_rows(record.columns, inputs)
         if groups is None:
-            return function(Items(record, inputs), outputs)
+            items = Items(record, inputs)
+            if not outputs and not record.leaves and items.count <= _MAX_KEPT_RECORDS:
+                self._latest = items
+            return function(items, outputs)
         results = []
         for rows in groups:
             results.append(function(Items(record, select_rows(inputs, rows)), select_rows(outputs, rows)))

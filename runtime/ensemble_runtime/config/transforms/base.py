@@ -87,6 +87,8 @@ class TransformOptions(Schema):
     """Modules that the fork server imports, so that transform workers share them with CPU members."""
     has_expensive_calls: ClassVar[bool] = False
     """Whether a call of a `BatchTransform` takes milliseconds even for one row. Requests then wait to share it."""
+    collected_rows: ClassVar[int] = 64
+    """With `has_expensive_calls`: the rows that spread the fixed costs of a call, and that therefore wait no longer."""
     estimates_later_transforms: ClassVar[bool] = False
     """Whether its limits bound the work of the later transforms, so that `estimate_item_bytes` includes theirs."""
 

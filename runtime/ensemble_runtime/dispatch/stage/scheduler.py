@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.config.transforms.spec import collects_requests, get_memory_budget, is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import get_memory_budget, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
@@ -26,7 +26,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     has_large_result,
     record_unknown_categories,
 )
-from ensemble_runtime.dispatch.stage.collector import RequestCollector
+from ensemble_runtime.dispatch.stage.collector import create_collector
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests, merge_inputs
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
@@ -88,7 +88,7 @@ class StageScheduler:
         self._queue = TaskQueue(is_batched=self._is_batched)
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
-        self._collector = RequestCollector() if collects_requests(config.transforms or ()) else None
+        self._collector = create_collector(config.transforms or ())
         self._collection_timer: asyncio.TimerHandle | None = None
         self._workers: list[WorkerConnection] = []
         self._connecting: set[asyncio.Task[None]] = set()
