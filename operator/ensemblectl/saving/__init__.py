@@ -7,6 +7,6 @@ never modifies the user's objects.
 2. `plain` runs the ensemble as plain Python, on the sample and on the `probes` that show which sizes may vary.
 3. `independence` rejects functions that would return other results in a server's batches.
 4. `arguments`, `members` and `outputs` derive the tensors from those runs.
-5. `writers` stores each member in the first format that reproduces its plain outputs, and `pickling` the functions.
+5. `storing` writes each member in the first format that reproduces its plain outputs, and `pickling` the functions.
 6. `run` writes the manifest, has `verify` serve it from a new process, and only then replaces the folder's content.
 """

@@ -38,8 +38,8 @@ from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
 from ensemblectl.saving.sample import Sample, read_sample
 from ensemblectl.saving.signature import Signature, derive_signature
+from ensemblectl.saving.storing import store_member
 from ensemblectl.saving.writers.stored import StoredMember
-from ensemblectl.saving.writers.storing import store_member
 
 __all__ = ["SaveReport", "save"]
 

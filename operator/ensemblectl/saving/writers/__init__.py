@@ -1,1 +1,1 @@
-"""Writes each member in the first format that reproduces its outputs; `storing` chooses among the others."""
+"""Writes a member in one format, and checks that the file reproduces its outputs. `saving.storing` chooses."""
