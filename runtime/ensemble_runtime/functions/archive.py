@@ -60,7 +60,7 @@ class MemberStandIn:
         )
 
 
-def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> Callable[..., Any]:
+def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> object:
     """Restore a pickled function that `functools.lru_cache` had wrapped."""
     return functools.lru_cache(parameters["maxsize"], parameters["typed"])(function)
 
