@@ -53,7 +53,7 @@ class Source:
     open_stream: Callable[[], AbstractContextManager[IO[bytes]]]
     """Returns a seekable stream."""
     folder: Folder
-    """Where the relative paths in its cells start."""
+    """The folder to which the paths in its cells are relative."""
     partitions: str = ""
     """The relative name whose folders may be Hive partitions."""
     row_groups: Sequence[int] = ()

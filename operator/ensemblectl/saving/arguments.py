@@ -178,7 +178,7 @@ def measure_length(specs: Sequence[TensorSpec], tensors: Mapping[str, Array]) ->
 
 
 def choose_length_limit(specs: Sequence[TensorSpec], longest: int) -> int:
-    """Return a limit for the variable axes that leaves ample room beyond the longest row of the sample."""
+    """Return a limit for the variable axes that lies well beyond the longest row of the sample."""
     axes = max(spec.shape.count(-1) for spec in specs)
     margin = 4 if axes == 1 else 2
     return max(_MIN_LENGTHS.get(axes, _MIN_VOLUME_LENGTH), round_up(margin * longest))

@@ -46,7 +46,7 @@ class Model:
     kind: Kind
     original: Any
     model: Any
-    """What is run and stored. For torch, it is a copy on the CPU in eval mode."""
+    """The object that is run and stored. For torch, it is a copy on the CPU in eval mode."""
     function: int
     """The index of its preprocessing function."""
 

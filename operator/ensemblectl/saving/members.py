@@ -25,7 +25,7 @@ _LOUD_FACTOR = 1000
 
 @dataclass(frozen=True)
 class Batching:
-    """How a model treats several rows."""
+    """The behaviour of a model on a batch of several rows."""
 
     has_batch_axis: bool
     """Whether each of its outputs for a single row has a batch axis."""

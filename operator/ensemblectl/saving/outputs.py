@@ -28,7 +28,7 @@ _MIN_LENGTH = 1024
 
 @dataclass(frozen=True)
 class MemberOutputs:
-    """What one member has returned in all runs."""
+    """The outputs of one member in all runs."""
 
     model: Model
     outputs: Sequence[Flat]

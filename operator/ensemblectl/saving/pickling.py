@@ -50,7 +50,7 @@ class Pickled:
 
 @dataclass
 class _Findings:
-    """What the passes have found so far."""
+    """The code and the names that the passes have found so far."""
 
     functions: set[FunctionType] = field(default_factory=set)
     """Those that are pickled with their code."""

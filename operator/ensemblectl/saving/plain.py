@@ -100,7 +100,7 @@ class PlainEnsemble:
     def __init__(self, definition: Definition) -> None:
         self.definition = definition
         self.calls: dict[str, Call] = {}
-        """How each member is called, once it has run."""
+        """The calling convention of each member that has run."""
 
     def run(self, sample: Sample) -> Run:
         """Run the whole ensemble. Unless the functions are batched, the sample has one record."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class SaveReport:
-    """What `save` has written and checked. Its text is what `save` has printed."""
+    """The files and checks of one `save`, which has printed this report's text."""
 
     manifest: Path
     formats: Mapping[str, str]
@@ -21,7 +21,7 @@ class SaveReport:
     largest_difference: float | None
     """Between the served results and those of plain Python; None with `verify=False`."""
     warnings: Sequence[str]
-    """What is not accelerated, what is large, and what was guessed or limited."""
+    """One message for each Python member, large captured object, guess and limit."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())

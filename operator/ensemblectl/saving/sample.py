@@ -78,7 +78,7 @@ def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
     """Return up to so many records, the unusual ones first, and their layout.
 
     Raises:
-        SaveError: `data` is no table, or holds values that clients cannot send.
+        SaveError: `data` is not a table, or holds values that clients cannot send.
     """
     is_frame = isinstance(data, pandas.DataFrame)
     frame = data if is_frame else _to_frame(data)

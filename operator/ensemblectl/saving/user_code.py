@@ -1,4 +1,4 @@
-"""Tells the user's own code from installed packages, and finds what a function's code refers to."""
+"""Distinguishes the user's own code from installed packages, and finds the names that a function refers to."""
 
 from __future__ import annotations
 

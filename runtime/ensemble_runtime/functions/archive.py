@@ -30,7 +30,7 @@ _HEADER, _LAYOUT, _OBJECTS = "header.json", "layout.json", "objects.pkl"
 
 
 class Header(BaseModel):
-    """What is known about the pickled objects without loading them."""
+    """The metadata of the pickled objects, which can be read without loading them."""
 
     version: int = FORMAT_VERSION
     pins: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""How the values of the user's functions map to the tensors of the pipeline. It is stored as JSON."""
+"""The mapping between the values of the user's functions and the tensors of the pipeline. It is stored as JSON."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Value(_Stored):
 
 
 class Record(_Stored):
-    """What clients send for one item."""
+    """The values that clients send for one item."""
 
     names: tuple[str | int, ...]
     """The keys of the record, in the sample's order."""
@@ -97,7 +97,7 @@ class Record(_Stored):
 
 
 class Call(_Stored):
-    """How a model is called with the result of its preprocessing function."""
+    """The way to call a model with the result of its preprocessing function."""
 
     library: Literal["torch", "keras", "xgboost-booster", "python"]
     method: str | None = None

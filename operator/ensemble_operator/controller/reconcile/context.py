@@ -1,4 +1,4 @@
-"""What the steps of a cycle share."""
+"""The objects that the steps of a cycle share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the operator remembers between cycles. None of it is needed to recover after a restart."""
+"""The state that the operator keeps between cycles. None of it is needed to recover after a restart."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class EnsembleSnapshot:
 
 @dataclass(slots=True)
 class EnsembleProgress:
-    """How far one ensemble is reconciled, and what its pods have reported."""
+    """The progress of one ensemble's reconciliation, and the reports of its pods."""
 
     snapshot: EnsembleSnapshot | None = None
     """The latest snapshot."""

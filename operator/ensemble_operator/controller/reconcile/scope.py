@@ -11,7 +11,7 @@ from ensemble_operator.controller.kube.resources import ENSEMBLES, Resource
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What the operator watches, and which part of that it leaves to other operators."""
+    """The objects that the operator watches, and those of them that it leaves to other operators."""
 
     selectors: Mapping[Resource, str]
     """The resources to list, each with its label selector."""

@@ -23,7 +23,7 @@ _RECOVERED_FACTOR = 2.0
 _MIN_REQUESTS = 5
 """A sample with fewer requests shows nothing."""
 _MIN_SECONDS, _MIN_SAMPLES = 60.0, 3
-"""How long a replica must stay slow. A pod that is warming up or collecting garbage is slow for less."""
+"""The time for which a replica must stay slow. A warm-up or a garbage collection takes less."""
 _MAX_UTILIZATION = 0.5
 """A replica that serves more than this share of its planned rate is busy, and not slow."""
 _MAX_TRAFFIC_FACTOR = 1.25
@@ -34,7 +34,7 @@ _INITIAL_BACKOFF, _MAX_BACKOFF = 600.0, 6 * 3600.0
 
 @dataclass(frozen=True, slots=True)
 class PodLoad:
-    """What a head pod has served between two polls."""
+    """The traffic that a head pod has served between two polls."""
 
     pod: ManagedPod
     elapsed: float

@@ -1,4 +1,4 @@
-"""What the writers of members receive and return."""
+"""The arguments and results of the members' writers."""
 
 from __future__ import annotations
 

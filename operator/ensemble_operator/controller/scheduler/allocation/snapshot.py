@@ -1,4 +1,4 @@
-"""What is free during one allocation: devices, host resources and quota.
+"""The free resources during one allocation: devices, host resources and quota.
 
 They are booked together, and only here. No booking is temporary: to find out what would fit if a replica left, or if
 another were added, callers use a copy from `without` or `copy`, and drop it. A failed attempt thus has nothing to undo.

@@ -25,7 +25,7 @@ MIN_GAIN = 1.1
 
 
 class Tier(IntEnum):
-    """How much an ensemble needs a replica. Lower tiers get devices first, and lose them last."""
+    """The importance of a replica to its ensemble. Lower tiers get devices first, and lose them last."""
 
     FIRST = auto()
     """Without it, the ensemble is down."""
