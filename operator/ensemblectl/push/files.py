@@ -16,7 +16,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.model_files import FetchedFile
 from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
-from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemblectl.local.models import fetch_models
@@ -76,7 +76,7 @@ def find_sources(value: object, field: FieldPath = ("spec",)) -> Iterator[tuple[
     """Yield each file that a spec names, local or remote, with the path of its field."""
     if isinstance(value, ModelSource):
         yield field, value
-    elif isinstance(value, Verification):
+    elif isinstance(value, TransformFile | Verification):
         yield field, value.source
     elif isinstance(value, TransformSpec):
         yield from find_sources(value.sources, (*field, "files"))
