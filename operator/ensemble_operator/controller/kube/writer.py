@@ -65,7 +65,7 @@ class ObjectWriter:
         except KubeError as error:
             if error.status != INVALID or not await self._undo_edit(resource, body, error):
                 raise
-            return await self._kube.apply(body)
+            result = await self._kube.apply(body)  # a further edit may have added a port meanwhile
         if resource is SERVICES and _list_ports(result) != _list_ports(body):
             return await self._patch_spec(resource, body, {"ports": body["spec"]["ports"]}) or result
         return result

@@ -3,6 +3,7 @@ import asyncio
 import pytest
 
 from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.client import INVALID, KubeError
 from ensemble_operator.controller.kube.resources import PODS, SERVICES
 from ensemble_operator.controller.kube.writer import ObjectWriter
 
@@ -87,3 +88,32 @@ def test_edit_before_a_restart_is_detected(managers, edited):
 
     cache.observe(SERVICES, service(2, "edited", *managers))
     assert is_edited(writer, cache)
+
+
+def test_port_that_is_added_during_a_repair_is_removed_too():
+    http = {"name": "http", "port": 8000}
+    desired = service(1, "head") | {"spec": {"ports": [http]}}
+
+    class Client:
+        def __init__(self):
+            self.ports = [http | {"port": 80}]
+            self.later_edits = [{"name": "more", "port": 80}]
+
+        async def apply(self, body):
+            if http not in self.ports:
+                raise KubeError("duplicate port name", INVALID)
+            if self.later_edits:
+                self.ports.append(self.later_edits.pop())
+            return body | {"spec": {"ports": self.ports}}
+
+        async def patch(self, resource, namespace, name, uid, patch):
+            self.ports = list(patch["spec"]["ports"])
+            return desired | patch
+
+    cache = ObjectCache()
+    cache.observe(SERVICES, desired)
+    client = Client()
+
+    asyncio.run(ObjectWriter(client, cache, lambda: None).apply(desired))
+
+    assert client.ports == [http]
