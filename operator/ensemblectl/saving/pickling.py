@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import inspect
 import io
+import marshal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from types import FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -35,6 +36,8 @@ from ensemblectl.saving.user_code import (
 
 LARGE_BYTES = 5 * 2**20
 _CACHED_FUNCTION: Any = type(cache(print))
+_MARSHAL_VERSION = 2
+"""Later versions depend on reference counts, so equal code would get different digests."""
 _MODULE_ATTRIBUTES = {"__file__", "__package__"}
 
 
@@ -71,6 +74,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         findings = self._findings
         if id(obj) in self._members:
             return MemberStandIn, (self._members[id(obj)],), _read_light_attributes(obj, findings.names)
+        if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
+            return marshal.loads, (marshal.dumps(obj, _MARSHAL_VERSION),)
         if is_user_module(obj):
             kept = findings.names | _MODULE_ATTRIBUTES
             attributes = {name: value for name, value in vars(obj).items() if name in kept}
