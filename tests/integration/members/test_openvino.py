@@ -141,7 +141,8 @@ def test_failed_run_raises_and_returns_no_stale_outputs(tmp_path, loaded, spec):
     weights = {"pairs": np.array([0, -1, 2])}
     path = save_graph(tmp_path / "m.onnx", nodes, {"x": (TensorProto.FLOAT, ["n", "length"])}, weights)
     model = loaded(path, [spec("x", -1)], [spec("y", -1)], ONNX, Precision.FP16)
-    assert is_openvino(model) and unwrap_engine(model).predict([X[:, :4]])[0].tolist() == X[:, :4].tolist()
+    rows = X[:, :4].astype(np.float16).astype(np.float32)  # a CPU with FP16 instructions rounds other values
+    assert is_openvino(model) and unwrap_engine(model).predict([rows])[0].tolist() == rows.tolist()
     with pytest.raises(RuntimeError):
         unwrap_engine(model).predict([X[:, :3]])
 
