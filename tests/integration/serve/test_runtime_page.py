@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from support.doc_examples import blocks
+from support.doc_examples import SAVE_TUTORIAL, blocks
 
-BATCH_PAGES = ("docs/how-to/score-a-dataset.md", "docs/how-to/yolo.md", "docs/reference/python-api.md")
+BATCH_PAGES = ("README.md", SAVE_TUTORIAL, "docs/how-to/score-a-dataset.md", "docs/reference/python-api.md")
 """Their programs need models and a dataset, and no server."""
 
 
