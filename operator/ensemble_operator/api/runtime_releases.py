@@ -54,12 +54,14 @@ NEWER_FIELDS: Mapping[str, int] = {
     "serving.predictionLog with transforms": 5,
     "members.shadow with inputs.stack": 5,
     "inputs.columnTypes=Text": 6,
+    "outputs.columnTypes=Text": 6,
     "transforms.options.inputs.columnTypes=Text": 6,
+    "transforms.options.outputs.columnTypes=Text": 6,
     "members.returns": 6,
     "combination.rule=Transform": 6,
     "transforms.type=Functions": 6,
     "transforms.options.memberOutputs": 6,
-    "transforms.files.*.trainedWith": 6,
+    "transforms.files.trainedWith": 6,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 
@@ -89,7 +91,7 @@ def _find_values(document: object, path: Sequence[str]) -> Iterator[object]:
             yield from _find_values(item, path)
     elif not path:
         yield document
-    elif isinstance(document, dict) and path[0] == "*":
-        yield from _find_values(list(document.values()), path[1:])
+    elif isinstance(document, dict) and path[0] == "files":  # a path omits the roles, as it omits the indices of a list
+        yield from _find_values(list(document.get("files", {}).values()), path[1:])
     elif isinstance(document, dict) and path[0] in document:
         yield from _find_values(document[path[0]], path[1:])
