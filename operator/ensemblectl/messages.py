@@ -6,8 +6,8 @@ The library prints nothing. Messages go to `logger`, and progress goes to a disp
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
 from ensemble_runtime.util.formatting import format_number
@@ -31,6 +31,26 @@ def warn(message: str) -> None:
 def note_if_no_tty(message: str) -> None:
     """Log a status message for users who do not see a progress bar."""
     logger.info(message, extra={"is_progress": True})
+
+
+@contextmanager
+def show_notes() -> Iterator[None]:
+    """Show the notes of an interactive call on standard error, unless the application handles this logger itself."""
+    if logger.handlers:
+        yield
+        return
+    handler = logging.StreamHandler()
+    level = logger.level
+    propagates = logger.propagate
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    logger.propagate = False
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+        logger.propagate = propagates
 
 
 class ProgressDisplay(Protocol):

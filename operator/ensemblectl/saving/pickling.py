@@ -35,7 +35,7 @@ from ensemblectl.saving.user_code import (
 )
 
 LARGE_BYTES = 5 * 2**20
-_CACHED_FUNCTION: Any = type(cache(print))
+_CACHED_FUNCTION: Any = type(cache(len))
 _MARSHAL_VERSION = 2
 """Later versions depend on reference counts, so equal code would get different digests."""
 _MODULE_ATTRIBUTES = {"__file__", "__package__"}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -22,7 +21,7 @@ from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.functions.results import StoredResults, compute_fingerprint, write_results
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
-from ensemblectl.messages import format_names
+from ensemblectl.messages import format_names, note, show_notes
 from ensemblectl.saving.cases import list_cases
 from ensemblectl.saving.check import verify_in_new_process
 from ensemblectl.saving.definition import read_definition, to_object_name
@@ -114,7 +113,8 @@ def save(
     formats = {name: str(member.source["format"]) for name, member in zip(members, stored, strict=True)}
     warnings += _list_limits(signature)
     report = SaveReport(destination / MANIFEST, formats, records, len(data), difference, warnings)
-    print(report, file=sys.stderr)
+    with show_notes():
+        note(str(report))
     return report
 
 
@@ -126,7 +126,8 @@ class _Progress:
 
     def show(self, step: str, *, is_slow: bool = False) -> None:
         if is_slow or time.monotonic() - self._printed > _PROGRESS_SECONDS:
-            print(f"{step} ...", file=sys.stderr, flush=True)
+            with show_notes():
+                note(f"{step} ...")
             self._printed = time.monotonic()
 
 

@@ -18,6 +18,7 @@ from sklearn.linear_model import LinearRegression
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.functions.archive import read_archive
+from ensemblectl import messages
 from support.saving import read_spec
 
 TABLE = pd.DataFrame({"x": [1.0, 2.0, 4.0, 8.0], "color": ["red", "blue", "red", "green"]})
@@ -122,6 +123,13 @@ def test_object_that_cannot_be_pickled_is_named(tmp_path):
 
     with pytest.raises(EnsembleError, match="`lock` cannot be pickled"):
         save(tmp_path, locked)
+
+
+def test_report_is_shown_without_a_logging_configuration(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(messages.logger, "handlers", [])
+    report = save(tmp_path, model=sum_columns)
+    assert "not accelerated" in str(report)
+    assert str(report) in capsys.readouterr().err
 
 
 def test_large_captured_object_is_named(tmp_path):

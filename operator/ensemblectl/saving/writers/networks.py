@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import logging
 import os
-import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
@@ -79,7 +78,6 @@ def _silence_exporters() -> Iterator[None]:
     """Hide their progress, their warnings, and the graphs that they print when they fail."""
     disabled = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
-    sys.stdout.flush()
     stdout = os.dup(1)
     try:
         with Path(os.devnull).open("wb") as nothing:
