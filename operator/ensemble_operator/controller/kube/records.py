@@ -224,7 +224,7 @@ class ManagedPod:
     image: str = ""
     """The image of the runtime container."""
     device_failures: int = 0
-    """How often the runtime has exited, if it is down and last exited because a device was unavailable."""
+    """The number of exits of the runtime, if it is down and last exited because a device was unavailable."""
 
     @property
     def runtime(self) -> Runtime | None:

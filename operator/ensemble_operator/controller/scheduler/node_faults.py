@@ -18,7 +18,7 @@ from ensemble_operator.manifests import labels
 INITIAL_AVOIDANCE, MAX_AVOIDANCE = 1800.0, 4 * 3600.0
 _REPEATED_FAILURES = 2
 _MOVE_PAUSE_SECONDS = 300.0
-"""How long a failing pod stays once several nodes have failed. The cause is then probably the ensemble itself."""
+"""The delay of a move once several nodes have failed. The cause is then probably the ensemble itself."""
 
 FaultKey = tuple[str, str]
 """Ensemble UID and node name."""

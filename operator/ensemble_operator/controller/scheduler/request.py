@@ -264,7 +264,7 @@ class DeviceRequest:
 
 
 class Urgency(Enum):
-    """What depends on a profile."""
+    """The degree to which an ensemble depends on a profile."""
 
     BLOCKING = auto()
     """An ensemble cannot start, change or grow without it."""

@@ -54,7 +54,7 @@ def compute_slowdowns(loads: Sequence[PodLoad], planned_rates: Mapping[int, floa
     """Return, by pod UID, a replica's latency as a multiple of the median, as far as its work does not explain that.
 
     Args:
-        planned_rates: The throughput of each replica's plan. A slower device type is no fault.
+        planned_rates: The throughput of each replica's plan. A slower device type is not a fault.
     """
     latencies: dict[str, tuple[float, ...]] = {}
     for load in loads:
