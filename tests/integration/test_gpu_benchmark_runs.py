@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.gpu.stub_libraries import environment
+from support.gpu.real_provider import environment
 
 ROOT = Path(__file__).parents[2]
 

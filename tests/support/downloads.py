@@ -16,6 +16,7 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).parents[1])
 
 from support import autogluon_predictors, built_images, third_party
+from support.gpu import real_provider
 from support.hub_models import provide_distilbert
 from support.nnunet.folders import provide_nnunet, provide_two_folds
 from support.testbed import enclosure, images
@@ -39,6 +40,7 @@ SYSTEM: Providers = {
     "ultralytics-environment": provide_python,
     "ultralytics": provide_folds,
     "distilbert": provide_distilbert,
+    "onnxruntime-gpu": real_provider.provide_wheel,
 }
 """For `make test-system`, and so for CI, which starts with empty caches."""
 
@@ -49,6 +51,8 @@ SLOW: Providers = {
     "ultralytics-environment": provide_python,
     "ultralytics": provide_exports,
     "distilbert": provide_distilbert,
+    "onnxruntime-gpu": real_provider.provide_wheel,
+    "onnxruntime-gpu-cuda12": partial(real_provider.provide_wheel, "cuda12"),
     "ray": third_party.provide_ray,
     "gcsfs": third_party.provide_gcsfs,
     "spark": third_party.provide_spark,

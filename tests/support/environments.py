@@ -52,7 +52,7 @@ def provide_environment(*requirements: str, without: Sequence[str] = ()) -> Path
                     f"{name} is not cached, and there is no network; list it in tests/support/downloads.py"
                 )
             pins = _resolve(requirements, without, preferred=installed)
-            _install(sorted(pins - installed), packages)
+            install_packages(sorted(pins - installed), packages)
         _create_interpreter(interpreter, packages)
     return interpreter / "bin"
 
@@ -81,9 +81,9 @@ def _resolve(requirements: Sequence[str], without: Sequence[str], preferred: set
         return {line for line in pins.read_text().splitlines() if line and not line.startswith("#")}
 
 
-def _install(pins: Sequence[str], packages: Path) -> None:
+def install_packages(pins: Sequence[str], packages: Path) -> None:
     """Install packages into a folder, which exists only once all of them are there."""
-    unfinished = packages.with_suffix(".unfinished")
+    unfinished = packages.with_name(f"{packages.name}.unfinished")
     shutil.rmtree(unfinished, ignore_errors=True)
     unfinished.mkdir()
     if pins:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.gpu.stub_libraries import environment
+from support.gpu.real_provider import environment
 
 HERE = Path(__file__).parent
 GPU_TESTS = HERE.parents[1] / "gpu"

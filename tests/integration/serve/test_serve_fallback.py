@@ -12,7 +12,8 @@ import onnx.parser
 import pytest
 
 from support import faulty_engines
-from support.gpu.stub_libraries import UUID, environment
+from support.gpu.real_provider import environment
+from support.gpu.stub_libraries import UUID
 
 GRAPH = '<ir_version: 8, opset_import: ["": 17]> g (float[n,4] x) => (float[n,4] y) { y = Add(x, x) }'
 DEVICES = {

@@ -16,7 +16,8 @@ import torch
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.errors import OutOfMemoryError
-from support.gpu.stub_libraries import UUID, environment
+from support.gpu.real_provider import environment
+from support.gpu.stub_libraries import UUID
 
 MIB = 2**20
 TABLE = np.arange(24 * MIB // 4, dtype=np.float32).reshape(-1, 4)

@@ -1,6 +1,6 @@
 """Complete servers on the CUDA stubs, which every process that they start loads.
 
-torch uses its real CUDA backend, and ONNX Runtime a fake provider (`support.gpu`).
+torch uses its real CUDA backend, and ONNX Runtime its real CUDA provider (`support.gpu`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ import pytest
 import torch
 from onnx import TensorProto, helper, numpy_helper
 
-from support.gpu.stub_libraries import UUID, environment
+from support.gpu.real_provider import environment
+from support.gpu.stub_libraries import UUID
 from support.testbed.processes import free_ports
 
 COLUMNS, MIB = 4, 2**20

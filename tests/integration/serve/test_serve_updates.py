@@ -31,7 +31,8 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.supervise.supervisor import fetch_models
-from support.gpu.stub_libraries import UUID, environment
+from support.gpu.real_provider import environment
+from support.gpu.stub_libraries import UUID
 from support.sample_transforms import declare
 from support.suspension import HOUR_MS, suspended
 from support.testbed.processes import free_ports

@@ -20,8 +20,8 @@ from ensemble_runtime.config.updates import Update, Version
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import DigestMismatchError, VerificationError
 from support import faulty_engines
-from support.gpu.fake_gpu import FAULTY_KERNEL
-from support.gpu.stub_libraries import UUID, environment
+from support.gpu.real_provider import environment
+from support.gpu.stub_libraries import FAULTY_KERNEL, UUID
 
 GRAPH = """<ir_version: 8, opset_import: ["": 17]> g (float[n,4] x) => (float[n,3] y) {
     product = MatMul(x, w)

@@ -1,5 +1,8 @@
 """A fake CUDA provider for ONNX Runtime, with separate device memory and deferred execution on the CPU.
 
+Whole programs run the real provider instead; see `real_provider`. This one remains for the tests that hold back, fail
+or inspect single runs within their own process, which cannot load another ONNX Runtime.
+
 The real driver bindings load a stub library (`stub_cuda.c`) that executes queued work late and in stream order, so a
 reader that does not synchronize sees stale data. The fake reproduces the ONNX Runtime behavior that partitions rely on,
 according to these sources:
@@ -23,7 +26,6 @@ from __future__ import annotations
 
 import ctypes
 import gc
-import os
 import threading
 import time
 import weakref
@@ -56,9 +58,6 @@ READ_ON_HOST = {
 """Indices of the inputs that are read in host memory, by operator type."""
 
 DEVICE = Device(name="gpu0", kind=DeviceKind.GPU, type="absent", memory_bytes=2**30, uuid="GPU-0")
-
-FAULTY_KERNEL = "STUB_FAULTY_KERNEL"
-"""With a value such as ``Relu=Abs`` in this variable, the device computes the first operator as the second."""
 
 LATE = 0.0002
 """Delay of each run, in seconds."""
@@ -136,8 +135,6 @@ class AbsentGpu:
         """Number of captured CUDA graphs."""
         self.alter_graph: Callable[[onnx.ModelProto], None] | None = None
         """Changes each graph before the device computes it, as a faulty kernel would."""
-        if FAULTY_KERNEL in os.environ:
-            self.alter_graph = partial(replace_operator, *os.environ[FAULTY_KERNEL].split("="))
         self._free = threading.Event()
         self._free.set()
 

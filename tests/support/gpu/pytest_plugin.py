@@ -1,6 +1,6 @@
 """A pytest plugin that runs the GPU tests (`tests/gpu`) on the CUDA stubs, for both torch and ONNX Runtime.
 
-It needs the variables of `stub_libraries.environment`, and cannot be undone: no other tests may share the process.
+It needs the variables of `real_provider.environment`, and cannot be undone: no other tests may share the process.
 """
 
 from __future__ import annotations

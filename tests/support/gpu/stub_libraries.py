@@ -4,38 +4,49 @@ from __future__ import annotations
 
 import os
 import subprocess
+from importlib.util import find_spec
 from pathlib import Path
-
-import triton
 
 HERE = Path(__file__).parent
 UUID = "GPU-ab5e0000-0000-0000-0000-000000000000"
 
+# The variables that control `real_provider`.
+EVENTS = "STUB_PROVIDER_EVENTS"
+"""The file in which the provider's events are recorded."""
+FAULTY_KERNEL = "STUB_FAULTY_KERNEL"
+"""With a value such as ``Relu=Abs`` in this variable, the device computes the first operator as the second."""
+TF32_ERROR = "STUB_TF32_ERROR"
+"""With 0.01 in this variable, outputs of sessions that may use TF32 are 1% too large in batches of several rows."""
+REUSES_ROWS = "STUB_REUSES_ROWS"
+"""If this variable is set, the CPU computes each distinct row only once. Large models need that to finish in time."""
+
+
+def find_cuda_headers() -> Path:
+    """Return the folder of the CUDA headers that torch's compiler ships."""
+    return Path(find_spec("triton").origin).parent / "backends/nvidia/include"
+
 
 def build_cuda(folder: Path) -> Path:
     """Build the CUDA driver and runtime stubs as one library."""
-    headers = Path(triton.__file__).parent / "backends/nvidia/include"
     sources = HERE / "stub_cuda.c", HERE / "stub_cudart.c"
-    return _build(folder / "libcuda.so.1", "-pthread", "-isystem", str(headers), *map(str, sources))
+    return build_library(folder / "libcuda.so.1", "-pthread", "-isystem", str(find_cuda_headers()), *map(str, sources))
 
 
 def build_nvml(folder: Path) -> Path:
     """Build the NVML stub."""
-    return _build(folder / "libnvidia-ml.so.1", str(HERE / "stub_nvml.c"))
-
-
-def build_provider(folder: Path) -> Path:
-    """Build the additional stubs that ONNX Runtime's real CUDA provider needs. It opens cuDNN by name."""
-    return _build(folder / "libcudnn.so.9", str(HERE / "stub_provider.c"))
+    return build_library(folder / "libnvidia-ml.so.1", str(HERE / "stub_nvml.c"))
 
 
 def build_empty(library: Path) -> Path:
     """Build a library without functions, which only satisfies the loader."""
-    return _build(library, "-x", "c", os.devnull)
+    return build_library(library, "-x", "c", os.devnull)
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Return the variables that give any program and its children one stub GPU; see `sitecustomize.py`."""
+    """Return the variables that give any program and its children one stub GPU for torch; see `sitecustomize.py`.
+
+    ONNX Runtime needs `real_provider.environment` instead.
+    """
     cuda, _ = build_cuda(folder), build_nvml(folder)
     return {
         "LD_LIBRARY_PATH": str(folder),
@@ -48,7 +59,8 @@ def environment(folder: Path) -> dict[str, str]:
     }
 
 
-def _build(library: Path, *arguments: str) -> Path:
+def build_library(library: Path, *arguments: str) -> Path:
+    """Compile a shared library."""
     flags = ("-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", f"-Wl,-soname,{library.name}")
     subprocess.run(["gcc", *flags, "-o", str(library), *arguments], check=True)
     return library

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from ensemble_runtime.profiling.doctor import check_machine
-from support.gpu import stub_libraries
+from support.gpu import real_provider, stub_libraries
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 NET = '<ir_version: 9, opset_import: ["" : 17]> net (float[N,4] x) => (float[N,4] y) { y = %s(x) }'
@@ -128,7 +128,7 @@ def test_doctor_tells_right_wrong_and_crashing_engines_apart(
 def test_doctor_verifies_the_gpu_engines_over_the_stubs(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in stub_libraries.environment(tmp_path).items():
+    for name, value in real_provider.environment(tmp_path).items():
         monkeypatch.setenv(name, value)
 
     done = ensemblectl("doctor", write_manifest(tmp_path, 2, devices={"kinds": ["GPU"]}), "-o", "json")

@@ -1,4 +1,4 @@
-"""Installs the fake GPU in torch and ONNX Runtime as soon as either is imported.
+"""Makes torch and ONNX Runtime compute their GPU's results on a CPU, as soon as either is imported.
 
 Python imports this module at startup if its folder is on the path; see `stub_libraries.environment`.
 """
@@ -20,12 +20,10 @@ def _replace_kernels(library: Path) -> None:
     compute_on_cores(library)
 
 
-def _add_provider(library: Path) -> None:
-    import pytest
+def _add_values(library: Path) -> None:
+    from support.gpu.provider_values import install
 
-    from support.gpu.fake_gpu import install
-
-    install(pytest.MonkeyPatch(), library)
+    install(library)
 
 
 class _PostImportHooks:
@@ -51,4 +49,4 @@ class _PostImportHooks:
 
 
 if "STUB_OF_CUDA" in os.environ:
-    sys.meta_path.insert(0, _PostImportHooks({"torch": _replace_kernels, "onnxruntime": _add_provider}))
+    sys.meta_path.insert(0, _PostImportHooks({"torch": _replace_kernels, "onnxruntime": _add_values}))
