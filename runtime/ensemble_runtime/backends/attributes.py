@@ -18,6 +18,8 @@ class ModelAttributes:
     """The model computes what its file holds. If the backend has changed it, an engine must not compile the file."""
     ignores_precision: bool = False
     """The model computes in FP32, although the member asks for a reduced precision. The member logs a warning."""
+    plans_one_shape: bool = False
+    """The model plans its kernels again whenever the batch size changes, so that size should change rarely."""
     emulate: Callable[[], Model] | None = None
     """On a quantized engine's result: returns the quantized model in FP32 arithmetic, to verify the result against."""
     reopen: Callable[[], object] | None = None

@@ -16,3 +16,8 @@ def get_tolerance(precision: Precision, device: DeviceKind = DeviceKind.CPU) -> 
     if device is DeviceKind.GPU:
         return TF32  # a GPU computes INT8 members in FP32 too
     return INT8 if precision is Precision.INT8 else FP32
+
+
+def get_rounding_tolerance(precision: Precision, device: DeviceKind) -> float:
+    """Return the relative difference that rounding explains between two computations of a member on one device."""
+    return get_tolerance(precision if precision.full else Precision.FP16, device).relative

@@ -16,7 +16,6 @@ from torch.nn.utils.fusion import fuse_conv_bn_weights
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.torch.graph import freeze_module, with_tf32
 from ensemble_runtime.backends.torch.model import TorchModel
-from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
 from ensemble_runtime.engines.base import Engine, ModelTarget
 
@@ -32,10 +31,6 @@ class ChannelsLastEngine(Engine[ModelTarget, Model]):
 
     def applies(self, target: ModelTarget) -> bool:
         return isinstance(target.model, TorchModel)
-
-    def tolerance(self, target: ModelTarget) -> float | None:
-        # In TF32, each cuDNN algorithm rounds differently.
-        return tolerances.TF32.relative if target.member.precision is Precision.FP32 else None
 
     def build(self, target: ModelTarget) -> Model | None:
         assert isinstance(target.model, TorchModel)

@@ -13,7 +13,7 @@ from ensemble_runtime.backends.registry import detect_format, get_backend, read_
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import measure_scales, relative_difference
 from ensemble_runtime.config import Device, Engines, Member, Precision, TensorSpec
-from ensemble_runtime.config.tolerances import get_tolerance
+from ensemble_runtime.config.tolerances import get_rounding_tolerance, get_tolerance
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.registry import load_engine
 
@@ -69,7 +69,8 @@ def check_engine(
     assert difference <= tolerance, f"the outputs differ from the reference's by {difference:.2g}, above {tolerance:g}"
 
     engine.close(result)  # as for an engine that is not selected, after which the reference model serves
-    is_reference_intact = find_largest_difference(target.model) <= tolerances.FP32.relative
+    rounding = get_rounding_tolerance(Precision.FP32, target.device.kind)
+    is_reference_intact = find_largest_difference(target.model, rounding) <= rounding
     assert is_reference_intact, "the engine changes the reference model"
 
 

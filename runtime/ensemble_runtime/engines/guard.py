@@ -7,8 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from time import perf_counter
 
-import numpy as np
-
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, summarize_error
 from ensemble_runtime.compare.comparators import Scale
@@ -16,6 +15,7 @@ from ensemble_runtime.compare.outputs import measure_error
 from ensemble_runtime.compare.running_scale import RunningScale
 from ensemble_runtime.compare.tolerances import INT8, widen_for_serving
 from ensemble_runtime.engines.base import UnsupportedBatchError
+from ensemble_runtime.engines.sticky_size import StickyBatchSize
 from ensemble_runtime.engines.tuning_cache import TuningCache
 
 logger = logging.getLogger(__name__)
@@ -170,20 +170,62 @@ class GuardedModel:
 class PaddedModel:
     """Pads batches to a few sizes with their own rows. On a GPU, libraries plan their kernels again for each shape."""
 
-    def __init__(self, model: Model) -> None:
+    def __init__(self, model: Model, sticky_size: StickyBatchSize | None = None) -> None:
+        """With `sticky_size`, a batch is padded further to spare the model new plans."""
         self.model = model
+        self.sticky_size = sticky_size
+        self._last_shape: tuple[int, ...] | None = None
         self._largest: dict[tuple[int, ...], int] = {}
         """The largest batch so far for each row shape. Padding stays below it, and so within the profiled memory."""
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         count, shape = len(inputs[0]), inputs[0].shape[1:]
         largest = max(count, self._largest.get(shape, 0))
-        padding = min(1 << (count - 1).bit_length(), largest) - count
-        outputs = self.model.predict([np.concatenate((x, x[:padding])) for x in inputs] if padding else inputs)
+        size = self._select_size(min(1 << (count - 1).bit_length(), largest), shape)
+        if size > count:
+            inputs = [values.take(range(size), axis=0, mode="wrap") for values in inputs]
+        outputs = self.model.predict(inputs)
         if len(self._largest) >= _MAX_SHAPES and shape not in self._largest:
             self._largest.clear()
         self._largest[shape] = largest
-        return [output[:count] for output in outputs] if padding else outputs
+        return [output[:count] for output in outputs] if size > count else outputs
+
+    def forget_sizes(self) -> None:
+        """Pad the next batches as a newly loaded model does."""
+        self._largest.clear()
+
+    def _select_size(self, size: int, shape: tuple[int, ...]) -> int:
+        if self.sticky_size is None:
+            return size
+        is_new_shape = shape != self._last_shape
+        self._last_shape = shape
+        return self.sticky_size.restart(size) if is_new_shape else self.sticky_size.select(size)
+
+
+def pad_batches(model: Model, cache: TuningCache | None, members: Sequence[Model] = ()) -> PaddedModel:
+    """Wrap a model on a GPU. `cache` is its cell's, and `members` are the models that it fuses."""
+    cache = cache or TuningCache()
+    plans_one_shape = any(read_attributes(unwrap_engine(each)).plans_one_shape for each in (model, *members))
+    return PaddedModel(model, StickyBatchSize(lambda: cache.is_serving) if plans_one_shape else None)
+
+
+def list_padded_models(model: object) -> list[PaddedModel]:
+    """Return the padded models within a member's wrappers: that of its preprocessing step, and its own."""
+    if isinstance(model, PaddedModel):
+        return [model]
+    parts = [getattr(model, name) for name in ("step", "model") if hasattr(model, name)]
+    return [padded for part in parts for padded in list_padded_models(part)]
+
+
+def list_sticky_sizes(model: Model) -> list[StickyBatchSize]:
+    """Return the sticky sizes within a member's wrappers."""
+    return [padded.sticky_size for padded in list_padded_models(model) if padded.sticky_size is not None]
+
+
+def set_standby(model: Model, *, is_standby: bool) -> None:
+    """Record whether a model computes only samples and retries. It then keeps the plans that it has."""
+    for sticky_size in list_sticky_sizes(model):
+        sticky_size.may_decrease = not is_standby
 
 
 def unwrap_engine(model: Model) -> Model:
@@ -194,5 +236,5 @@ def unwrap_engine(model: Model) -> Model:
 def unwrap_reference(model: Model) -> Model:
     """Return the reference model behind a guard, or the model itself."""
     if isinstance(model, PaddedModel):
-        return PaddedModel(unwrap_reference(model.model))
+        return PaddedModel(unwrap_reference(model.model), model.sticky_size)
     return unwrap_reference(model.reference) if isinstance(model, GuardedModel) else model

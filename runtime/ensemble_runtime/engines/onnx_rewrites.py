@@ -9,7 +9,6 @@ from typing import Any
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.onnx.model import OnnxModel
-from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Engine, ModelTarget
 from ensemble_runtime.storage.external_data import has_bytes
@@ -73,11 +72,6 @@ class FusedAttentionEngine(_RewriteEngine):
             return is_pinned and target.member.precision.full and super().applies(target)
         has_mask = any("mask" in spec.name for spec in target.inputs)
         return super().applies(target) and (is_pinned or (has_mask and target.file_bytes >= SMALL_MODEL_BYTES))
-
-    def tolerance(self, target: ModelTarget) -> float | None:
-        """See `Engine.tolerance`. In TF32, each kernel rounds differently."""
-        is_tf32 = target.device.kind is DeviceKind.GPU and target.member.precision is Precision.FP32
-        return tolerances.TF32.relative if is_tf32 else None
 
     def _rewrite(self, target: ModelTarget) -> Any:
         if not has_bytes(target.path, b"Softmax"):

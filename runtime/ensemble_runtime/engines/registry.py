@@ -17,11 +17,12 @@ from ensemble_runtime.backends.checks import find_working_length, random_rows, s
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import ModelBenchmark, autotune
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
 from ensemble_runtime.engines.decisions import StoredDecision
-from ensemble_runtime.engines.guard import PaddedModel
+from ensemble_runtime.engines.guard import pad_batches
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -90,14 +91,15 @@ def optimize_model(
         ModelInvalidError: The member's `engines` names an unknown engine.
     """
     check_engine_names(member)
+    cache = cache or TuningCache()
     kind = "gpu" if device.kind is DeviceKind.GPU else "cpu"
     artifacts = open_artifacts(member, path, (*inputs, *outputs), device)
     target = ModelTarget(member, model, path, inputs, outputs, device, artifacts=artifacts)
     if candidates := find_candidates(member, model, kind, target):
         tuners = (candidate.tuner for candidate in candidates if candidate.tuner is not None)
         select: Tuner = next(tuners, _select_engine)
-        model = select(target, candidates, cache or TuningCache())
-    return PaddedModel(model) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
+        model = select(target, candidates, cache)
+    return pad_batches(model, cache) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
 
 
 def open_artifacts(
@@ -141,7 +143,7 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
         target.inputs,
         [(size, lengths[length]) for size, length in shapes],
         (1,) if has_large_rows else usual_sizes,
-        tolerances.FP32.relative if target.member.precision.full else tolerances.HALF.relative,
+        get_rounding_tolerance(target.member.precision, target.device.kind),
         max_seconds=_LONG_BATCH_SECONDS,
         is_slow=is_slow,
         checks_indices=on_cpu,

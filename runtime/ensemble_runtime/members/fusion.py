@@ -10,15 +10,15 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length
 from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
-from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.fusion import has_large_outputs
+from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Choice, ModelBenchmark, Policy, autotune, is_beside_serving
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate
 from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.fusion.group import FusionGroup, tuning_batch_sizes
-from ensemble_runtime.engines.guard import EngineGuard, GuardedModel, PaddedModel, unwrap_engine, unwrap_reference
+from ensemble_runtime.engines.guard import EngineGuard, GuardedModel, pad_batches, unwrap_engine, unwrap_reference
 from ensemble_runtime.engines.registry import find_candidates, open_artifacts
 from ensemble_runtime.engines.trees.fusion import GroupBenchmark
 from ensemble_runtime.engines.trees.nodes import MIN_CACHED_BYTES, TOLERANCE
@@ -101,7 +101,7 @@ def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | No
     if stored.try_postponing(subject, cache):
         return reference
     length = find_working_length(reference, group.inputs, _PROBE_LENGTH)
-    tolerance = tolerances.FP32.relative if group.members[0].precision.full else tolerances.HALF.relative
+    tolerance = get_rounding_tolerance(group.members[0].precision, group.device.kind)
     shapes, on_cpu = [(size, length) for size in sizes], group.device.kind is DeviceKind.CPU
     benchmark = ModelBenchmark(
         reference, group.inputs, shapes, sizes, tolerance, compares_labels=False, checks_indices=on_cpu
@@ -123,7 +123,7 @@ def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | No
     fallback = SequentialModel(list(map(unwrap_reference, group.models)))
     fused = benchmark.guard(subject, choices.values(), fused, fallback, cache)
     stored.save(choices, benchmark.scales, cache)
-    return PaddedModel(fused) if group.device.kind is DeviceKind.GPU else fused
+    return pad_batches(fused, cache, group.models) if group.device.kind is DeviceKind.GPU else fused
 
 
 def _autotune_tabular_group(group: FusionGroup, batch_size: int, cache: TuningCache) -> Model:

@@ -34,7 +34,7 @@ from ensemble_runtime.config import (
 from ensemble_runtime.config.formats import format_info, list_format_modules
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES
-from ensemble_runtime.engines.guard import unwrap_engine
+from ensemble_runtime.engines.guard import pad_batches, unwrap_engine
 from ensemble_runtime.engines.openvino import explain_fp32_fallback
 from ensemble_runtime.engines.registry import open_artifacts, optimize_model
 from ensemble_runtime.engines.tuning_cache import TuningCache
@@ -337,6 +337,8 @@ def _load_file(
     if member.model == optimize:
         model = optimize_model(reference, member, path, inputs, outputs, device, cache)
         model = model if adapt is None else adapt(model)
+    elif read_attributes(model).plans_one_shape and all(spec.fixed for spec in inputs):
+        model = pad_batches(model, cache)
     if read_attributes(unwrap_engine(model)).ignores_precision:
         reason = "a GPU converts only to FP16, and only if the result passes verification and is not slower"
         if device.kind is not DeviceKind.GPU:

@@ -24,9 +24,9 @@ from ensemble_runtime.backends.checks import (
 )
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare.outputs import measure_scales, relative_difference
-from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.tolerances import get_tolerance
+from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
@@ -85,6 +85,11 @@ def ensure_row_independence(
     return found
 
 
+def forget_row_independence(cache: TuningCache) -> None:
+    """Make the next load probe the model again."""
+    cache[_BATCH_SIZE_KEY] = ""
+
+
 def copy_row_independence(cache: TuningCache) -> TuningCache:
     """Return a new cache that holds only the result of `ensure_row_independence`, if there is one."""
     copy = TuningCache(MemoryStore())
@@ -128,7 +133,7 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
             member.name,
         )
         return FixedBatchModel(model, 1)
-    tolerance = _tolerance(member, device)
+    tolerance = get_rounding_tolerance(member.precision, device.kind)
     scales = measure_scales([pair], tolerance)
     again = relative_difference(alone, try_predict(model, row) or alone, tolerance, scales)
     if member.dropout:
@@ -217,12 +222,6 @@ def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
             )
             return FixedBatchModel(model, size)
     return model
-
-
-def _tolerance(member: Member, device: Device) -> float:
-    """Return the tolerated rounding error."""
-    precision = Precision.FP32 if member.precision.full else Precision.FP16
-    return get_tolerance(precision, device.kind).relative
 
 
 def find_max_length(model: Model, inputs: Sequence[TensorSpec]) -> int | None:

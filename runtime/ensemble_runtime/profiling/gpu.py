@@ -22,6 +22,7 @@ from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.cuda.selection import reopen_model, select_executor
 from ensemble_runtime.engines.cuda.streams import StreamExecutor
 from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.guard import list_padded_models
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.fusion import fusion_candidates
@@ -67,6 +68,8 @@ class GpuProfiler:
             self._held = None
             reopen_model(self._model)
             release_device_memory()
+        for padded in list_padded_models(self._model):
+            padded.forget_sizes()  # a cell of this size has run no larger batch
         overlaps = all(spec.fixed for spec in (*inputs, *outputs))
         model = compile_blocking(member, self._model, inputs, size, self._cache, overlaps=overlaps)
         # As many rows as the verification in a cell has on the device.

@@ -5,7 +5,6 @@ It sleeps only when all its queues are empty, so requests are batched dynamicall
 
 from __future__ import annotations
 
-import copy
 import logging
 import os
 from collections.abc import Mapping, Sequence
@@ -15,7 +14,7 @@ from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
-from ensemble_runtime.config import Device, DeviceKind, Engines
+from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
@@ -35,6 +34,7 @@ from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
+from ensemble_runtime.workers.check_remedies import CheckRemedies
 from ensemble_runtime.workers.instances import (
     AsyncInstance,
     GpuInstance,
@@ -72,24 +72,26 @@ def create_instance(
 
     Raises:
         EnsembleError: A model cannot be loaded, or does not match the manifest.
-        VerificationError: A member returns wrong outputs even without its engines.
+        VerificationError: A member returns wrong outputs even without its engines and without TF32.
     """
     uploads = beside.uploads if isinstance(beside, GpuInstance) else None
     instance = _load_instance(arena, cells, device, models, doorbells, uploads)
     cpu = CpuComparison(arena.config)
     checks = {cell: CellCheck(arena, cell, models, cpu) for cell in cells if arena.geometry.computed[cell]}
     mismatches = _find_mismatches(arena, instance, checks)
-    if mismatches and all(_list_engines(arena, cell) for cell in mismatches):
+    remedies = CheckRemedies(arena, device)
+    while mismatches:
+        culprit = remedies.find_hopeless_cell(mismatches)
+        if culprit is not None:
+            raise VerificationError(f"{mismatches[culprit]}; {_VERIFICATION_REMEDY}")
         # The models are loaded again, because some engines replace their reference model.
-        arena = _demote_engines(arena, mismatches)
+        arena = remedies.apply_next(mismatches)
         uploads = instance.uploads if isinstance(instance, GpuInstance) else None
         del instance
         release_device_memory()
         instance = _load_instance(arena, cells, device, models, doorbells, uploads)
         mismatches = _find_mismatches(arena, instance, checks)
-    if mismatches:
-        culprit = min(mismatches, key=lambda cell: len(_list_engines(arena, cell)))
-        raise VerificationError(f"{mismatches[culprit]}; {_VERIFICATION_REMEDY}")
+    remedies.warn_about_strict_fp32()
     for check in checks.values():
         for cell, state in check.states.items():
             arena.tuning_caches[cell].set_verification(state)
@@ -106,27 +108,6 @@ def _find_mismatches(arena: Arena, instance: ModelInstance, checks: Mapping[int,
     """Run each cell's check, and return the messages of those that fail."""
     results = {cell: check.run(partial(instance.predict, cell, arena.config.inputs)) for cell, check in checks.items()}
     return {cell: mismatch for cell, mismatch in results.items() if mismatch is not None}
-
-
-def _list_engines(arena: Arena, cell: int) -> list[str]:
-    """Return the engines of a cell, or of all members of its fused group."""
-    caches = [arena.tuning_caches[each] for each in arena.geometry.computed[cell]]
-    return list(dict.fromkeys(engine for cache in caches for engine in cache.list_selected()))
-
-
-def _demote_engines(arena: Arena, mismatches: Mapping[int, str]) -> Arena:
-    """Demote the engines of these cells, and return a view of the arena in which their members may use none."""
-    members = list(arena.config.members)
-    for cell, mismatch in mismatches.items():
-        logger.error("%s; demoted engine '%s'", mismatch, ", ".join(_list_engines(arena, cell)))
-        for each in arena.geometry.computed[cell]:
-            cache = arena.tuning_caches[each]
-            cache.demote(*cache.list_selected())
-            index = arena.geometry.member_of[each]
-            members[index] = members[index].model_copy(update={"engines": Engines(disable=("*",))})
-    view = copy.copy(arena)
-    view.config = arena.config.model_copy(update={"members": tuple(members)})
-    return view
 
 
 def _load_instance(

@@ -59,7 +59,7 @@ class _GpuSession(_RealSession):
         self._driver = driver
         self._stream = int(settings.get("user_compute_stream", 0))
         self._has_graphs = bool(settings.get("enable_cuda_graph"))
-        self._tf32_error = float(os.environ.get(TF32_ERROR, 0)) * int(settings.get("use_tf32", 1))
+        self._tf32_errors = os.environ.get(TF32_ERROR) if settings.get("use_tf32", 1) else None
         self._cpu = _RealSession(_inject_faulty_kernel(model), options, providers=["CPUExecutionProvider"])
         self._captured: dict[str, tuple[Tensors, Tensors]] = {}
         """The bound inputs and outputs of each graph ID."""
@@ -87,9 +87,11 @@ class _GpuSession(_RealSession):
         # Extra outputs may be shapes, which depend on the whole batch.
         is_by_row = self._graph_digest is not None and all(output.shape for output in self.get_outputs())
         results = self._compute_rows(names, inputs) if is_by_row else self._cpu.run(names, inputs)
-        if not self._tf32_error or len(next(iter(inputs.values()))) == 1:
+        if self._tf32_errors is None:
             return results
-        return [values * (1 + self._tf32_error) if values.dtype.kind == "f" else values for values in results]
+        single_error, batch_error = map(float, self._tf32_errors.split(","))
+        error = single_error if len(next(iter(inputs.values()))) == 1 else batch_error
+        return [values * (1 + error) if values.dtype.kind == "f" else values for values in results]
 
     def _compute_rows(self, names: Sequence[str], inputs: Tensors) -> list[np.ndarray]:
         """Compute each row alone, unless a session of this graph has computed it before."""

@@ -16,7 +16,7 @@ EVENTS = "STUB_PROVIDER_EVENTS"
 FAULTY_KERNEL = "STUB_FAULTY_KERNEL"
 """With a value such as ``Relu=Abs`` in this variable, the device computes the first operator as the second."""
 TF32_ERROR = "STUB_TF32_ERROR"
-"""With 0.01 in this variable, outputs of sessions that may use TF32 are 1% too large in batches of several rows."""
+"""The relative errors of sessions that may use TF32, for single rows and for larger batches, such as ``0,0.003``."""
 REUSES_ROWS = "STUB_REUSES_ROWS"
 """If this variable is set, the CPU computes each distinct row only once. Large models need that to finish in time."""
 

@@ -93,7 +93,7 @@ def cast_graph_io(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]])
     Returns:
         The new graph, or `changed` itself if no cast is needed.
     """
-    model = _copy_or_read(path, changed)
+    model = copy_or_read(path, changed)
     graph, has_casts = model.graph, False
     for value in (*graph.input, *graph.output):
         own, is_input = value.type.tensor_type.elem_type, value in graph.input
@@ -116,7 +116,7 @@ def add_sum_outputs(path: Path, changed: Any, tensors: Sequence[str], terms: Seq
         changed: An already rewritten graph to use instead of the file, or None.
         tensors: The output names that the terms index.
     """
-    model = _copy_or_read(path, changed)
+    model = copy_or_read(path, changed)
     graph = model.graph
     for i, own in enumerate(terms):
         template = next(value for value in graph.output if value.name == tensors[own[0][0]])
@@ -137,7 +137,8 @@ def sum_name(index: int) -> str:
     return f"sum/{index}"
 
 
-def _copy_or_read(path: Path, changed: Any) -> Any:
+def copy_or_read(path: Path, changed: Any) -> Any:
+    """Return a copy of an already rewritten graph, or else the graph in the file."""
     return read_graph(path) if changed is None else copy.deepcopy(changed)
 
 

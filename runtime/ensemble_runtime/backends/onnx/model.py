@@ -47,13 +47,13 @@ from ensemble_runtime.backends.onnx.cuda_faults import find_faulty_operator
 from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
-from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.gpu_support import GpuPlatform, format_install_command
+from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.storage.external_data import attach_external_data
+from ensemble_runtime.storage.external_data import attach_external_data, has_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +71,9 @@ _NUMPY_TYPES = {
 _LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...], Device]
 """The positional arguments of `OnnxModel`."""
 _PROBE_LENGTH = 8
+_CONVOLUTIONS = ("Conv", "ConvTranspose", "FusedConv")
+_OP_TYPE_TAG = 0x22
+"""In a serialized node, this byte and the name's length precede the name of the operator."""
 
 
 class OnnxModel:
@@ -117,6 +120,8 @@ class OnnxModel:
         """The static batch size in the file, if the session's graph has a dynamic one instead."""
         self._changed = changed if device.kind is DeviceKind.GPU else None  # for `reopen`; a graph may be large
         self._weights = self._weights if device.kind is DeviceKind.GPU else {}
+        self.plans_one_shape = _uses_cuda(self.session) and self.has_operator(*_CONVOLUTIONS)
+        """See `ModelAttributes`."""
         if any_batch and self.fixed_batch is not None:
             raise ModelInvalidError(
                 f"input '{self.input_names[0]}' has a fixed batch of {self.fixed_batch}; "
@@ -203,6 +208,31 @@ class OnnxModel:
         """Whether the member asks for a reduced precision, and this model computes in FP32."""
         return self._needs_conversion and not self._is_converted
 
+    @property
+    def input_specs(self) -> tuple[TensorSpec, ...]:
+        """The inputs that `predict` takes."""
+        return self._given[2]
+
+    def has_operator(self, *names: str) -> bool:
+        """Return whether the graph of a GPU model has one of these operators. This does not parse the file."""
+        if self._changed is None:
+            return has_bytes(self._given[1], *(bytes([_OP_TYPE_TAG, len(name)]) + name.encode() for name in names))
+        from ensemble_runtime.backends.onnx.graph import walk_nodes
+
+        return any(node.op_type in names for node in walk_nodes(self._changed))
+
+    def copy_graph(self) -> Any:
+        """Return the graph of a GPU model, without its external data."""
+        from ensemble_runtime.backends.onnx.graph import copy_or_read
+
+        return copy_or_read(self._given[1], self._changed)
+
+    def run_graph(self, graph: Any, names: Sequence[str], batches: Sequence[Sequence[Array]]) -> list[Sequence[Any]]:
+        """Return some outputs of a changed `copy_graph` for each batch. The model needs `reopen` afterwards."""
+        self.session = None  # two sessions may not fit in memory
+        session = self._load_session(graph, stream=None, spins=False, graphs=False)
+        return [session.run(names, dict(zip(self.input_names, self._cast(batch), strict=True))) for batch in batches]
+
     def read_graph(self) -> Any:
         """Read the session's graph with all its weights. This requires `runs_file`."""
         from ensemble_runtime.backends.onnx.graph import make_batch_dynamic, read_graph_with_weights
@@ -224,7 +254,9 @@ class OnnxModel:
         model._is_converted = is_converted
         return model
 
-    def reopen(self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[SumTerms] = ()) -> Any:
+    def reopen(
+        self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[SumTerms] = (), changed: Any = None
+    ) -> Any:
         """Replace the GPU session. The old one is closed first, since two may not fit in memory.
 
         Args:
@@ -232,6 +264,7 @@ class OnnxModel:
                 GPU, so that images are transferred as bytes. None restores the original session.
             graphs: Enable CUDA graph capture. Runs through `predict` are not captured.
             terms: Weighted sums to add as outputs; see `add_sum_outputs`.
+            changed: A changed `copy_graph` for the new session.
 
         Returns:
             The new session.
@@ -241,7 +274,8 @@ class OnnxModel:
         """
         _, path, inputs, outputs, _ = self._given
         names = *self.input_names, *self.output_names
-        changed, self.session, self._run_options = self._changed, None, None
+        changed = self._changed if changed is None else changed
+        self.session, self._run_options = None, None
         if stream is not None:
             from ensemble_runtime.backends.onnx.graph import add_sum_outputs, cast_graph_io
 
@@ -290,6 +324,8 @@ def session_options(device: Device, *, spins: bool = False) -> Any:
     # On CPU every error is also raised, and length probing causes some on purpose. On a GPU some errors, such as a
     # missing CUDA library, are only logged.
     chosen.log_severity_level = 3 if device.kind is DeviceKind.GPU else 4
+    # The pattern is one more block for all activations, and a GPU's arena keeps the blocks of the first run beside it.
+    chosen.enable_mem_pattern = device.kind is not DeviceKind.GPU
     # Spinning threads would take CPU time from other cells on the same cores.
     chosen.add_session_config_entry("session.intra_op.allow_spinning", "1" if spins else "0")
     return chosen
@@ -489,16 +525,16 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
     assert model.fixed_batch is not None
     size = model.fixed_batch
     static = FixedBatchModel(model, size)
-    member = given[0].name
+    member, _, _, _, device = given
+    # Another batch size selects other kernels, which round differently.
+    tolerance = get_rounding_tolerance(Precision.FP32 if model.ignores_precision else member.precision, device.kind)
     try:
         graph = read_graph(given[1])
         make_batch_dynamic(graph, size)
         dynamic = OnnxModel(*given, any_batch=True, changed=graph)
         random, counts = np.random.default_rng(0), (1, size + 1, 2 * size + 1)
         batches = ([random_rows(spec, rows, _PROBE_LENGTH, random) for spec in given[2]] for rows in counts)
-        if not any(
-            relative_difference(static.predict(x), dynamic.predict(x)) > tolerances.FP32.relative for x in batches
-        ):
+        if not any(relative_difference(static.predict(x), dynamic.predict(x), tolerance) > tolerance for x in batches):
             dynamic.runs_file, dynamic.exported_batch = model.runs_file, size
             return dynamic
     except Exception as error:  # operators or constants depend on the batch size
@@ -506,7 +542,7 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
             raise
     logger.warning(
         "member '%s' was exported for batches of %d and runs at that size; export it with a dynamic batch axis",
-        member,
+        member.name,
         size,
     )
     return static

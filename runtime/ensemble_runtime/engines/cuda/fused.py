@@ -29,6 +29,7 @@ from ensemble_runtime.engines.cuda.executor import (
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 from ensemble_runtime.engines.cuda.selection import TOLERANCE, SyntheticWorkload, reopen_model, select_executor
 from ensemble_runtime.engines.fusion.group import tuning_batch_sizes
+from ensemble_runtime.engines.guard import pad_batches, set_standby
 from ensemble_runtime.engines.tuning_cache import TuningCache
 
 _MAX_TIME_RATIO = 1.02
@@ -140,6 +141,7 @@ class GpuFusedModel:
         for thread, model in zip(self._threads, self._models, strict=True):
             if self._keeps_members:
                 thread.submit(reopen_model, model).result()  # releases its CUDA graphs
+                set_standby(model, is_standby=True)
             else:
                 thread.shutdown()
         if not self._keeps_members:
@@ -159,8 +161,9 @@ class GpuFusedModel:
             return select_executor(member, inputs, replace(part, model=model), max_batch_size, device_inputs, cache)
 
         def build(candidate: Candidate[Model]) -> _Execution | None:
-            if (model := candidate.build()) is None:
+            if (built := candidate.build()) is None:
                 return None
+            model = pad_batches(built, cache)
             warm_up(adapter.member, model, inputs, adapter.specs, max_batch_size)
             return _Execution(select(first, adapter, model), model)
 

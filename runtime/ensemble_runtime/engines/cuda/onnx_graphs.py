@@ -8,6 +8,7 @@ Runtime's source:
   allocate. ONNX Runtime's own two warm-up runs do not always suffice, so more are made here with ID -1.
 - A graph belongs to the thread that captured it. The same run in another thread would capture it again.
 - Later runs enqueue the graph and need not wait for the device, although older releases do.
+- Nothing prevents the capture of an operator whose output shape depends on values. The graph would freeze that shape.
 """
 
 from __future__ import annotations
@@ -27,13 +28,18 @@ from ensemble_runtime.backends.onnx.model import OnnxModel, run_options
 from ensemble_runtime.devices.cuda import Stream
 from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.cuda.memory import DeviceRows
+from ensemble_runtime.engines.cuda.onnx_shapes import fold_static_shapes
 from ensemble_runtime.engines.cuda.streams import CompilerFactory
+from ensemble_runtime.errors import ModelInvalidError
 
 Run = Callable[[], None]
 
 _WARM_UP_RUNS = 2
 _MIN_GRAPH_RELEASE = (1, 30)
 """Earlier graphs read a pinned buffer that runs of other shapes reuse (microsoft/onnxruntime, pull request 32121)."""
+_DATA_DEPENDENT_OPERATORS = ("Compress", "NonMaxSuppression", "NonZero", "RemovePadding", "Unique")
+"""These read the size of their output back from the device. Other operators get theirs through a copy to the host that
+is a node of its own, and ONNX Runtime rejects such a graph itself."""
 
 
 class OnnxStreamEngine(Engine[Model, CompilerFactory]):
@@ -58,7 +64,10 @@ class OnnxGraphEngine(OnnxStreamEngine):
 
     def applies(self, target: Model) -> bool:
         release = tuple(int(part) for part in onnxruntime.__version__.split(".")[:2])
-        return release >= _MIN_GRAPH_RELEASE and super().applies(target)
+        if release < _MIN_GRAPH_RELEASE or not super().applies(target):
+            return False
+        assert isinstance(target, OnnxModel)
+        return not target.has_operator(*_DATA_DEPENDENT_OPERATORS)
 
 
 class OnnxCompiler:
@@ -70,12 +79,21 @@ class OnnxCompiler:
         Raises:
             EnsembleError: The session cannot be opened, for example because some operators run on CPU.
         """
-        self._model, self._graphs, self._ids = model, graphs, count(1)  # ONNX Runtime reserves ID 0
-        self._session = model.reopen(stream.handle, graphs=graphs, terms=terms)
+        self._model, self._ids = model, count(1)  # ONNX Runtime reserves ID 0
+        self.replays_graphs = graphs
+        reopen = partial(model.reopen, stream.handle, graphs=graphs, terms=terms)
+        try:
+            self._session = reopen()
+        except ModelInvalidError:
+            folded = fold_static_shapes(model) if graphs else None
+            if folded is None:
+                raise
+            self._session = reopen(changed=folded)
         self._output_names = [*model.output_names, *map(sum_name, range(len(terms)))]
 
     def compile(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
         """See `StreamCompiler.compile`. Without CUDA graphs, each run waits for its result."""
+        _reject_host_inputs(self._session)
         # smaller sizes reuse its memory
         largest_first = [self._bind(inputs, outputs, size) for size in reversed(sizes)]
         return largest_first[::-1]
@@ -99,7 +117,7 @@ class OnnxCompiler:
         ):
             for name, rows in zip(names, tensors, strict=True):
                 bind(name, "cuda", 0, rows.dtype, (size, *_row_shape(shapes[name], rows)), rows.at(0))
-        if not self._graphs:
+        if not self.replays_graphs:
             run = partial(session.run_with_iobinding, binding, onnxruntime.RunOptions())
             run()  # lets the libraries select their kernels
             return run
@@ -110,6 +128,15 @@ class OnnxCompiler:
         # If later runs synchronized, the device would idle until this thread had enqueued the next batch.
         options.add_run_config_entry("disable_synchronize_execution_providers", "1")
         return partial(session.run_with_iobinding, binding, options)
+
+
+def _reject_host_inputs(session: Any) -> None:
+    """Raise if the session reads an input on the host, such as a length. A binding copies such an input only once."""
+    if not hasattr(session, "get_input_memory_infos"):  # before release 1.27, only verification finds such an input
+        return
+    for tensor, memory in zip(session.get_inputs(), session.get_input_memory_infos(), strict=True):
+        if memory.name == "Cpu":
+            raise ModelInvalidError(f"input '{tensor.name}' is read on the CPU")
 
 
 def _row_shape(declared: Sequence[Any], rows: DeviceRows) -> Sequence[int]:

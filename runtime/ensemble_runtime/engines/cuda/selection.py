@@ -47,7 +47,7 @@ from ensemble_runtime.engines.cuda.streams import (
     padded_sizes,
     strip_input_selection,
 )
-from ensemble_runtime.engines.guard import unwrap_engine
+from ensemble_runtime.engines.guard import set_standby, unwrap_engine
 from ensemble_runtime.engines.registry import find_candidates
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError
@@ -129,6 +129,7 @@ def stream_candidates(member: Member, model: Model) -> list[Candidate[CompilerFa
 
 def reopen_model(model: Model) -> None:
     """Restore the original sessions of a model, in case a stream engine has replaced them."""
+    set_standby(model, is_standby=False)
     model, _ = strip_input_selection(strip_postprocessing(model))
     model = unwrap_engine(model)
     if isinstance(model, Preprocessed):

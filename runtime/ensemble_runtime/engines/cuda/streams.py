@@ -27,6 +27,8 @@ from ensemble_runtime.devices.cuda import CudaContext, Event, MemoryCopy, Stream
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, allocate_shared_table
 from ensemble_runtime.engines.cuda.executor import FinishBatch, LaunchBatch
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, PinnedRows, RequestIds, contiguous_ranges
+from ensemble_runtime.engines.guard import list_sticky_sizes, set_standby
+from ensemble_runtime.engines.sticky_size import StickyBatchSize
 
 _MIN_COPY_BYTES = 2**14
 """If runs of adjacent rows average fewer bytes than this, they are gathered on the host and uploaded in one copy."""
@@ -42,10 +44,14 @@ class StreamProgram:
     sizes: Sequence[int]
     runs: Sequence[Callable[[], None]]
     """For each size, a function that enqueues a batch of that size on the stream."""
+    sticky_sizes: Sequence[StickyBatchSize] = ()
+    """Those of the models whose plans the runs use. They may select a larger size than a batch needs."""
 
     def enqueue(self, count: int) -> None:
         """Pad the first `count` rows of the inputs to a compiled size, and enqueue their computation."""
-        index = bisect_left(self.sizes, count)
+        needed = self.sizes[bisect_left(self.sizes, count)]
+        selected = max((sticky_size.select(needed) for sticky_size in self.sticky_sizes), default=needed)
+        index = bisect_left(self.sizes, min(selected, self.sizes[-1]))
         for first in range(count, self.sizes[index], count):
             for rows in self.inputs:
                 size = min(count, self.sizes[index] - first) * rows.row_bytes
@@ -55,6 +61,9 @@ class StreamProgram:
 
 class StreamCompiler(Protocol):
     """Compiles a model to run on a stream, between fixed device buffers."""
+
+    replays_graphs: bool
+    """Whether the runs are CUDA graphs, which keep their plans whatever the model runs in between."""
 
     def compile(
         self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]
@@ -316,9 +325,17 @@ def create_stream_executor(
         stages.append(create_step_compiler(stream).compile([inputs[i] for i in model.taken], prepared, sizes))
         model_inputs = [*prepared, *(inputs[i] for i in model.passed)]
     terms = adapter.sums.terms if adapter.sums and is_bare else ()
-    stages.append(create_compiler(stream, terms=terms).compile(model_inputs, outputs, sizes))
+    compiler = create_compiler(stream, terms=terms)
+    stages.append(compiler.compile(model_inputs, outputs, sizes))
     runs = [partial(_run_stages, each, model_inputs) for each in zip(*stages, strict=True)]
-    return StreamExecutor(device_inputs, StreamProgram(stream, inputs, outputs, sizes, runs), adapter, selected)
+    program = StreamProgram(stream, inputs, outputs, sizes, runs, _share_sticky_sizes(model, compiler))
+    return StreamExecutor(device_inputs, program, adapter, selected)
+
+
+def _share_sticky_sizes(model: Model, compiler: StreamCompiler) -> list[StickyBatchSize]:
+    """Return the sticky sizes that a program must follow, because it runs with its model's own plans."""
+    set_standby(model, is_standby=compiler.replays_graphs)
+    return [] if compiler.replays_graphs else list_sticky_sizes(model)
 
 
 def _run_stages(stages: Sequence[Callable[[], None]], _: Sequence[DeviceRows]) -> None:
@@ -350,6 +367,7 @@ class BlockingStreamModel:
         examples = {length: [random_rows(spec, 1, length, random) for spec in inputs] for length in sizes}
         results = {length: [x.copy() for x in model.predict(example)] for length, example in examples.items()}
         compiler = factory(self.stream)
+        sticky_sizes = _share_sticky_sizes(model, compiler)
         self.programs: dict[tuple[tuple[int, ...], ...], StreamProgram] = {}
         for length in sorted(sizes, key=lambda length: -length * sizes[length][-1]):  # smaller ones reuse its memory
             rows, outputs = (
@@ -359,7 +377,7 @@ class BlockingStreamModel:
                 self.upload(buffer, np.repeat(example, sizes[length][-1], axis=0))
             runs = compiler.compile(rows, outputs, sizes[length])
             self.programs[_row_shapes(examples[length])] = StreamProgram(
-                self.stream, rows, outputs, sizes[length], runs
+                self.stream, rows, outputs, sizes[length], runs, sticky_sizes
             )
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:

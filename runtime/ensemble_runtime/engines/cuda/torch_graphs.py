@@ -98,6 +98,7 @@ class TorchCompiler:
     def __init__(self, model: TorchModel, stream: Stream, *, graphs: bool, terms: Sequence[SumTerms] = ()) -> None:
         """Compile for a stream, with extra outputs for the sums that `terms` define."""
         self._model, self._torch, self._terms = model, TorchStream(stream), terms
+        self.replays_graphs = graphs
         self._build_run = self._torch.capture if graphs else self._torch.eager
 
     def compile(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
