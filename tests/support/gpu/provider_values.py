@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import onnxruntime
 
-from support.gpu.stub_libraries import FAULTY_KERNEL, REUSES_ROWS, TF32_ERROR
+from support.gpu.stub_libraries import FAULTY_KERNEL, LARGE_MODELS, TF32_ERROR
 
 _CUDA = "CUDAExecutionProvider"
 _RealSession = onnxruntime.InferenceSession
@@ -63,7 +63,7 @@ class _GpuSession(_RealSession):
         self._cpu = _RealSession(_inject_faulty_kernel(model), options, providers=["CPUExecutionProvider"])
         self._captured: dict[str, tuple[Tensors, Tensors]] = {}
         """The bound inputs and outputs of each graph ID."""
-        self._graph_digest = hashlib.sha1(_read_model(model)).digest() if REUSES_ROWS in os.environ else None
+        self._graph_digest = hashlib.sha1(_read_model(model)).digest() if LARGE_MODELS in os.environ else None
 
     def run(self, names: Sequence[str] | None, inputs: Tensors, options: Any = None) -> list[Any]:
         super().run(names, inputs, options)

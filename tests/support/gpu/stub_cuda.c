@@ -7,7 +7,8 @@
 
    STUB_CUDA_FAULT  a file; the first process that finds it while computing removes it and loses the device
    STUB_CUDA_PEAK   a file into which the peak of allocated bytes is written
-   STUB_CUDA_MIB    how much memory the device has for each process */
+   STUB_CUDA_MIB    how much memory the device has for each process
+   STUB_LARGE_MODELS  if set, new memory is not filled, so that the activations of a large model are never touched */
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <stdint.h>
@@ -334,7 +335,7 @@ int cuMemAlloc_v2(uint64_t *found, size_t size) {
     if (broken) return broken;
     if (!stub_take(size)) return OUT_OF_MEMORY;
     if (posix_memalign(&block, 256, size)) return OUT_OF_MEMORY;
-    memset(block, 0xFF, size);
+    if (!getenv("STUB_LARGE_MODELS")) memset(block, 0xFF, size);
     pthread_mutex_lock(&all);
     int room = kept(blocks, MOST_BLOCKS, block, size);
     pthread_mutex_unlock(&all);

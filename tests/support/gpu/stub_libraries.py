@@ -17,8 +17,8 @@ FAULTY_KERNEL = "STUB_FAULTY_KERNEL"
 """With a value such as ``Relu=Abs`` in this variable, the device computes the first operator as the second."""
 TF32_ERROR = "STUB_TF32_ERROR"
 """The relative errors of sessions that may use TF32, for single rows and for larger batches, such as ``0,0.003``."""
-REUSES_ROWS = "STUB_REUSES_ROWS"
-"""If this variable is set, the CPU computes each distinct row only once. Large models need that to finish in time."""
+LARGE_MODELS = "STUB_LARGE_MODELS"
+"""If this variable is set, the CPU computes each distinct row only once, and new device memory is not filled."""
 
 
 def find_cuda_headers() -> Path:

@@ -121,8 +121,24 @@ int cudnnBackendGetAttribute(const int *descriptor, int name, int type, int64_t 
     if (values && capacity && type == TYPE_INT32) *(int32_t *)values = 0;
     return 0;
 }
+int cudnnDropoutGetStatesSize(void *handle, size_t *size) { (void)handle; *size = 0; return 0; }
+static int measure_reduction(void *handle, void *reduction, void *input, void *output, size_t *size) {
+    (void)handle; (void)reduction; (void)input; (void)output;
+    *size = 0;
+    return 0;
+}
+int cudnnGetReductionIndicesSize(void *, void *, void *, void *, size_t *) __attribute__((alias("measure_reduction")));
+int cudnnGetReductionWorkspaceSize(void *, void *, void *, void *, size_t *) __attribute__((alias("measure_reduction")));
 int cudnnGetRNNTempSpaceSizes(void *handle, void *rnn, int mode, void *data, size_t *workspace, size_t *reserve) {
     (void)handle; (void)rnn; (void)mode; (void)data;
     *workspace = *reserve = 0;
+    return 0;
+}
+/* The provider asks for the layout of each recurrent weight, and requires a packed one. */
+int cudnnGetTensorNdDescriptor(void *descriptor, int capacity, int *type, int *rank, int *dims, int *strides) {
+    (void)descriptor;
+    *type = 0;
+    *rank = capacity;
+    for (int i = 0; i < capacity; i++) dims[i] = strides[i] = 1;
     return 0;
 }

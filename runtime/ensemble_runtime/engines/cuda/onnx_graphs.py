@@ -23,7 +23,7 @@ import numpy as np
 import onnxruntime
 
 from ensemble_runtime.backends.base import Array, Model, SumTerms
-from ensemble_runtime.backends.onnx.graph import sum_name
+from ensemble_runtime.backends.onnx.graph import sum_name, walk_nodes
 from ensemble_runtime.backends.onnx.model import OnnxModel, run_options
 from ensemble_runtime.devices.cuda import Stream
 from ensemble_runtime.engines.base import Engine
@@ -93,7 +93,7 @@ class OnnxCompiler:
 
     def compile(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
         """See `StreamCompiler.compile`. Without CUDA graphs, each run waits for its result."""
-        _reject_host_inputs(self._session)
+        _reject_host_inputs(self._model)
         # smaller sizes reuse its memory
         largest_first = [self._bind(inputs, outputs, size) for size in reversed(sizes)]
         return largest_first[::-1]
@@ -130,13 +130,19 @@ class OnnxCompiler:
         return partial(session.run_with_iobinding, binding, options)
 
 
-def _reject_host_inputs(session: Any) -> None:
+def _reject_host_inputs(model: OnnxModel) -> None:
     """Raise if the session reads an input on the host, such as a length. A binding copies such an input only once."""
-    if not hasattr(session, "get_input_memory_infos"):  # before release 1.27, only verification finds such an input
+    session = model.session
+    if not hasattr(session, "get_input_memory_infos"):  # in an older release, only verification finds such an input
         return
-    for tensor, memory in zip(session.get_inputs(), session.get_input_memory_infos(), strict=True):
-        if memory.name == "Cpu":
-            raise ModelInvalidError(f"input '{tensor.name}' is read on the CPU")
+    memories = zip(session.get_inputs(), session.get_input_memory_infos(), strict=True)
+    on_host = {tensor.name for tensor, memory in memories if memory.name == "Cpu"}
+    if not on_host:
+        return
+    # An input that no node reads is reported on the host too.
+    for node in walk_nodes(model.copy_graph()):
+        for name in on_host.intersection(node.input):
+            raise ModelInvalidError(f"input '{name}' is read on the CPU")
 
 
 def _row_shape(declared: Sequence[Any], rows: DeviceRows) -> Sequence[int]:
