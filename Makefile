@@ -307,6 +307,10 @@ bench-gpu: ## Compare ensembles on a GPU with the same models without a server a
 	$(TORCH_PYTHON) -m benchmarks.gpu.gpu $(ARGS)
 	$(TORCH_PYTHON) -m benchmarks.gpu.gpu_workflows $(ARGS)
 
+.PHONY: bench-cuda-provider
+bench-cuda-provider: $(DEV_READY) ## Engines, captures and memory of real architectures on ONNX Runtime's CUDA provider (needs no GPU)
+	$(BIN)/python -m benchmarks.gpu.cuda_provider $(ARGS)
+
 bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many random problems
 	$(BIN)/python -m benchmarks.planner.planner_sweep $(ARGS)
 

@@ -83,7 +83,7 @@ def _pin_to_gpu(manifest: Path, batch_size: int) -> tuple[Path, dict[str, str]]:
         member |= {"batchSizes": [batch_size], "engines": {"pin": list(STREAM_ENGINES)}}
     copy = manifest.with_name("on-gpu.yaml")
     copy.write_text(json.dumps(document))
-    return copy, {member.name: member.digest for member in read_manifest(copy).spec.members}
+    return copy, {member.name: member.digest for member in read_manifest(copy).ensemble.spec.members}
 
 
 def _read_profile(cache: Path, digest: str) -> dict[str, int]:

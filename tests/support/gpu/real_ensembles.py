@@ -75,10 +75,14 @@ def _make_row(shape: Sequence[int]) -> np.ndarray:
     return np.random.default_rng(0).normal(size=shape).astype(np.float32)
 
 
+def export_classifier(architecture: str, folder: Path) -> Path:
+    path = folder / f"{architecture}.onnx"
+    _trace(_create_classifier(architecture), _IMAGE_SHAPE, path)
+    return path
+
+
 def build_classifiers(architectures: Sequence[str], folder: Path) -> RealEnsemble:
-    files = [f"{name}.onnx" for name in architectures]
-    for architecture, file in zip(architectures, files, strict=True):
-        _trace(_create_classifier(architecture), _IMAGE_SHAPE, folder / file)
+    files = [export_classifier(architecture, folder).name for architecture in architectures]
     return RealEnsemble(_write_manifest(folder, *files, "--task", "multi-class:logits"), _make_row(_IMAGE_SHAPE))
 
 

@@ -182,6 +182,8 @@ class OnnxModel:
     def _load_session(self, changed: Any, *, stream: int | None, spins: bool, graphs: bool) -> Any:
         member, path, _, _, device = self._given
         options, tf32 = session_options(device, spins=spins), member.precision is not Precision.FP32_STRICT
+        if graphs:  # a graph that cannot be captured raises an error, which autotuning handles
+            options.log_severity_level = 4
         onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
         failure = f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}"
         with (
