@@ -19,7 +19,11 @@ def test_profile_covers_the_peak_and_a_warm_server_builds_no_plans(name, image, 
 
     run = profile_and_serve(ENSEMBLES[name](tmp_path), stubs)
 
-    assert set(run.engines.values()) == {GRAPHS if image == "full" else EAGER}, run
-    assert (run.captures > 0) is (image == "full")
+    # A detector's rows have the aspect ratio of their photo, and a stream engine needs fixed shapes.
+    expected = "reference" if name == "detector" else {"full": GRAPHS, "cuda12": EAGER}[image]
+    assert {engines.split(", ")[-1] for engines in run.engines.values()} == {expected}, run
+    assert (run.captures > 0) is (expected == GRAPHS)
     assert run.profiled_bytes / 4 < run.peak_bytes <= run.profiled_bytes
-    assert (run.warm_plans, run.pageable_copies) == (0, 0)
+    assert run.pageable_copies == 0
+    if name != "detector":  # its batches depend on when the photos are decoded, so a larger one may come late
+        assert run.warm_plans == 0

@@ -181,7 +181,9 @@ class PaddedModel:
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         count, shape = len(inputs[0]), inputs[0].shape[1:]
         largest = max(count, self._largest.get(shape, 0))
-        size = self._select_size(min(1 << (count - 1).bit_length(), largest), shape)
+        # A sticky size should grow in few steps. The profile covers the largest batch with rows of any shape.
+        limit = largest if self.sticky_size is None else max(count, *self._largest.values(), 0)
+        size = self._select_size(min(1 << (count - 1).bit_length(), limit), shape)
         if size > count:
             inputs = [values.take(range(size), axis=0, mode="wrap") for values in inputs]
         outputs = self.model.predict(inputs)

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from support.hub_models import provide_distilbert
+from support.saving import write_photos
 from support.yolo import models as yolo
 
 ENSEMBLECTL = Path(sys.executable).with_name("ensemblectl")
@@ -121,18 +122,22 @@ def build_lstm(folder: Path) -> RealEnsemble:
 
 def build_saved(folder: Path) -> RealEnsemble:
     """Two classifiers with flips as test-time augmentation, from `ensemblectl.save`."""
+    from PIL import Image
+
     import ensemblectl
 
     def add_flip(item):
-        return np.stack([item["image"], item["image"][..., ::-1]])
+        pixels = np.asarray(Image.open(item["photo"]).convert("RGB").resize(_IMAGE_SHAPE[1:]), np.float32)
+        image = pixels.transpose(2, 0, 1) / 127.5 - 1
+        return np.stack([image, image[..., ::-1]])
 
     def average(outputs, item):
         return np.mean(list(outputs.values()), axis=(0, 1))
 
     members = {name: (_create_classifier(name), add_flip) for name in ("resnet18", "mobilenetv3_small_100")}
-    row = _make_row(_IMAGE_SHAPE)
-    report = ensemblectl.save(folder / "real", members, average, data=[{"image": row}, {"image": 1 - row}])
-    return RealEnsemble(report.manifest, row)
+    photos = write_photos(folder, [(320, 240), (240, 320)])
+    report = ensemblectl.save(folder / "real", members, average, data=[{"photo": photo} for photo in photos])
+    return RealEnsemble(report.manifest, np.array([photos[0].read_bytes()], object))
 
 
 _CLASSIFIERS = {
