@@ -31,7 +31,7 @@ from ensemble_runtime.config.base import Choice, optional
 from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
-from ensemble_runtime.config.member import with_short_labels
+from ensemble_runtime.config.member import Engines, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSignature
@@ -200,6 +200,10 @@ class EnsembleSpec(Schema):
     verification: Verification | None = optional(
         "Sample rows with each member's outputs, which every replica must reproduce before it serves."
     )
+    disable_engines: bool | None = optional(
+        "Serve and profile every member with its reference model alone: without CUDA streams and graphs, other GPU or "
+        "CPU engines, fusion and partitions. It overrides the members' settings, and needs their `model.sha256`."
+    )
     objective: Objective = Field(Objective(), description="The planner's objective.")
     serving: Serving = Field(Serving(), description="Timeouts, queue limits, ports, TLS and authentication.")
     devices: DeviceChoice = Field(DeviceChoice(), description="Devices that may serve the ensemble.")
@@ -307,6 +311,19 @@ class EnsembleSpec(Schema):
         )
         refuse(check_transforms(self))  # it relies on valid outputs
         refuse(self._check_transform_rule())
+        return self
+
+    @model_validator(mode="after")
+    def _apply_disable_engines(self) -> Self:
+        """Rewrite the members, from which profiles, plans, revisions and the runtime's configuration are derived."""
+        if not self.disable_engines:
+            return self
+        message = "missing; `disableEngines` needs it, because the member's profiles are stored under both"
+        unpinned = [i for i, member in enumerate(self.members) if member.model.sha256 is None]
+        refuse((("members", i, "model", "sha256"), message) for i in unpinned)
+        plain = {"engines": Engines(disable=("*",)), "fuse": False, "partition": None}
+        members = tuple(member.model_copy(update=plain) for member in self.members)
+        object.__setattr__(self, "members", members)  # the model is frozen, and a validator must return `self`
         return self
 
     def _check_transform_rule(self) -> Iterator[tuple[Path, str]]:

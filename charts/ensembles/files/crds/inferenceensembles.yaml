@@ -1812,6 +1812,10 @@ spec:
                 required:
                 - uri
                 - sha256
+              disableEngines:
+                description: 'Serve and profile every member with its reference model alone: without CUDA streams and graphs,
+                  other GPU or CPU engines, fusion and partitions. It overrides the members'' settings, and needs their `model.sha256`.'
+                type: boolean
               objective:
                 default: {}
                 description: The planner's objective.
