@@ -641,6 +641,12 @@ def doctor(
     file: Annotated[
         Path | None, typer.Argument(metavar="[MANIFEST]", help="Also compare its engines with the reference models.")
     ] = None,
+    serve: Annotated[
+        bool,
+        typer.Option(
+            "--serve", help="Also serve a built-in ensemble on each GPU type, and compare its results with a CPU's."
+        ),
+    ] = False,
     output: OutputOption = OutputFormat.TABLE,
     training_env: TrainingEnvOption = False,
 ) -> None:
@@ -652,12 +658,14 @@ def doctor(
 
         ensemblectl doctor
 
+        ensemblectl doctor --serve
+
         ensemblectl doctor ensemble.yaml
     """
     from ensemblectl.cli.commands.doctor import run_doctor
 
     _select_environment(file, training_env)
-    raise typer.Exit(run_doctor(file, output))
+    raise typer.Exit(run_doctor(file, output, serve=serve))
 
 
 @app.command(rich_help_panel=_TUNE)

@@ -128,7 +128,7 @@ def run_runtime_command(
                 f"{_describe_subject(_dump_request(request))}the runtime {describe_exit(code)}{crash_hint(code)}", 1
             )
         if code:
-            raise RuntimeCommandError(_extract_error(errors.read(), code), code)
+            raise RuntimeCommandError(extract_error(errors.read(), code), code)
         if tell is not None:
             for message in _parse_warnings(errors):
                 tell(message)
@@ -141,7 +141,7 @@ def _parse_warnings(errors: Iterable[str]) -> Iterator[str]:
             yield json.loads(line)["message"]
 
 
-def _extract_error(errors: str, code: int) -> str:
+def extract_error(errors: str, code: int) -> str:
     """Return the error message of a failed command, or else the last line of its stderr."""
     _, found, message = errors.rpartition(_ERROR_PREFIX)
     lines = errors.strip().splitlines()

@@ -93,6 +93,23 @@ class StartedCheck(TypedDict):
     started: str
 
 
+class BuiltinEnsembleRequest(Schema):
+    """Where to write the built-in ensemble, and the frameworks that it gets members of."""
+
+    folder: Path
+    frameworks: tuple[str, ...] = Field(min_length=1)
+
+
+class BuiltinEnsemble(Schema):
+    """The built-in ensemble, whose result is the mean of its members' outputs."""
+
+    members: tuple[Member, ...]
+    folds: tuple[tuple[Name, ...], ...]
+    input: TensorSpec
+    output: TensorSpec
+    samples: Path = Field(description="An .npz file with rows and their results on a CPU, under the tensors' names.")
+
+
 class PairsRequest(DeviceRequest):
     """The pairs to measure on one device, and their batch sizes."""
 

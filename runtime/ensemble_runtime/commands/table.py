@@ -109,6 +109,10 @@ ENGINES: Command[profiling.EngineCheckRequest, Finding | profiling.StartedCheck]
     "engines", "compare each engine with the reference model", "ensemble_runtime.profiling.engine_check:check_engines",
     profiling.EngineCheckRequest, Finding | profiling.StartedCheck, (CACHE,), forks=True,
 )
+BUILTIN_ENSEMBLE = Command(
+    "builtin-ensemble", "write a small ensemble", "ensemble_runtime.profiling.builtin_ensemble:write_ensemble",
+    profiling.BuiltinEnsembleRequest, profiling.BuiltinEnsemble,
+)
 DEVICES = Command(
     "devices", "print this machine's devices", "ensemble_runtime.handlers:list_devices",
     NoneType, list[Device], (_CORES,),

@@ -16,6 +16,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import Finding, explain_unsupported_system
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.errors import EnsembleError
+from ensemblectl.doctor.serving import check_serving
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.devices import discover_local_devices
 from ensemblectl.local.models import apply_length_limits, build_request, restrict_to_working_gpus
@@ -27,8 +28,10 @@ _CPU_BATCH_SIZE, _GPU_BATCH_SIZE = 8, 32
 """The largest batches to verify, which bound the duration of the checks."""
 
 
-def check_machine(file: Path | None) -> list[Finding]:
+def check_machine(file: Path | None, *, serve: bool = False) -> list[Finding]:
     """Return the result of each check, including those of the manifest's engines if there is one.
+
+    With `serve`, the built-in ensemble is also served on each GPU type.
 
     Raises:
         ManifestError: The manifest is invalid.
@@ -37,20 +40,31 @@ def check_machine(file: Path | None) -> list[Finding]:
     findings = []
     with progress() as bar:
         task = bar.add_task("checking", total=None, detail="")
-        for finding in _run_checks(spec):
+        for finding in _run_checks(spec, serve=serve):
             findings.append(finding)
             bar.update(task, detail=finding.check)
     return findings
 
 
-def _run_checks(spec: EnsembleSpec | None) -> Iterator[Finding]:
+def _run_checks(spec: EnsembleSpec | None, *, serve: bool) -> Iterator[Finding]:
     if unsupported := explain_unsupported_system():
         yield Finding("platform", "error", *unsupported.split("; ", 1))
         return
     needed = spec and _estimate_shared_bytes(spec)
-    yield from run_runtime_command(DOCTOR, None, "--shared-bytes", str(needed or 0))
-    if spec is None:
-        return
+    machine = []
+    for finding in run_runtime_command(DOCTOR, None, "--shared-bytes", str(needed or 0)):
+        machine.append(finding)
+        yield finding
+    if serve:
+        try:
+            yield from check_serving(machine)
+        except EnsembleError as error:
+            yield Finding("serving", "error", str(error), "fix the errors above, or report this output as a bug")
+    if spec is not None:
+        yield from _check_manifest(spec)
+
+
+def _check_manifest(spec: EnsembleSpec) -> Iterator[Finding]:
     try:
         if spec.devices.simulated:
             yield Finding("engines", "skipped", "simulated devices load no models")
