@@ -230,6 +230,18 @@ podDisruptionBudget:
   # Create a PodDisruptionBudget that keeps one operator pod running. With a single replica, it blocks node drains.
   enabled: false
 
+# What `helm test` checks, besides serving a model on a CPU.
+tests:
+  gpu:
+    # Serve a built-in ensemble on one free GPU of each type and driver version, and compare the results with a CPU's.
+    # A type that only inventory.pools has makes its pool grow.
+    enabled: false
+    # Seconds to wait for free GPUs, images and results. Give `helm test` a longer --timeout.
+    timeoutSeconds: 900
+    # Settings of the GPU pods, as in an ensemble's spec.placement, e.g. tolerations, runtimeClassName or nodeSelector.
+    # The pods run in the release's namespace, and also get global.imagePullSecrets.
+    placement: {}
+
 # Resources of the operator's container.
 resources:
   requests:

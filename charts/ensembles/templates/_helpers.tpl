@@ -110,3 +110,19 @@ capabilities:
 - sourceLabels: [__meta_kubernetes_pod_node_name]
   targetLabel: node
 {{- end -}}
+
+{{/* The annotations of an object of `helm test`. Takes its weight. */}}
+{{- define "ensembles.hook" }}
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-weight: {{ . | quote }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}
+
+{{/* The same for a pod that stays until the next test, so that `helm test --logs` can read it. */}}
+{{- define "ensembles.hookWithLogs" }}
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-weight: {{ . | quote }}
+    helm.sh/hook-delete-policy: before-hook-creation
+{{- end }}

@@ -314,7 +314,7 @@ def build_claim_template(metadata: Object, devices: Sequence[Device], settings: 
         devices: GPUs published by DRA drivers. A claim holds at most 32.
     """
     requests = [
-        {"name": f"slot-{i}", "exactly": _build_device_request(device, settings)} for i, device in enumerate(devices)
+        {"name": f"slot-{i}", "exactly": build_device_request([device], settings)} for i, device in enumerate(devices)
     ]
     return {
         "apiVersion": "resource.k8s.io/v1",
@@ -338,16 +338,20 @@ def build_shared_claim(namespace: str, share: Device, pods: Mapping[str, str], s
         "apiVersion": "resource.k8s.io/v1",
         "kind": "ResourceClaim",
         "metadata": {**metadata, "ownerReferences": owners},
-        "spec": {"devices": {"requests": [{"name": "slot-0", "exactly": _build_device_request(share, settings)}]}},
+        "spec": {"devices": {"requests": [{"name": "slot-0", "exactly": build_device_request([share], settings)}]}},
     }
 
 
-def _build_device_request(device: Device, settings: PodSettings) -> Object:
+def build_device_request(devices: Sequence[Device], settings: PodSettings) -> Object:
+    """Build the request for any one of these GPUs, which have the same DRA driver and DeviceClass."""
+    device = devices[0]
     assert device.driver is not None
     schema, driver = settings.drivers[device.driver], json.dumps(device.driver)
     # Reading an attribute that a device lacks is a CEL error, which would abort the allocation for all devices.
     attribute = f"device.attributes[{driver}].{schema.uuid}"
-    selects = f"device.driver == {driver} && has({attribute}) && {attribute} == {json.dumps(device.uuid)}"
+    uuids = [each.uuid for each in devices]
+    comparison = f"== {json.dumps(device.uuid)}" if len(uuids) == 1 else f"in {json.dumps(uuids)}"
+    selects = f"device.driver == {driver} && has({attribute}) && {attribute} {comparison}"
     return {
         "deviceClassName": device.device_class or schema.device_class or device.driver,
         "selectors": [{"cel": {"expression": selects}}],

@@ -83,6 +83,16 @@ class Cluster:
         scope = "" if all_namespaces else f"/namespaces/{self.namespace}"
         return self._list(f"/api/v1{scope}/pods", selector)
 
+    def pod(self, name: str) -> KubeObject:
+        """Return a pod, or an empty mapping if it does not exist."""
+        return dict(self._request("GET", f"{self._pods}/{name}", optional=True))
+
+    def create_pod(self, pod: KubeObject) -> None:
+        self._request("POST", self._pods, body=pod)
+
+    def delete_pod(self, name: str) -> None:
+        self._request("DELETE", f"{self._pods}/{name}", optional=True)
+
     def slices(self) -> list[KubeObject]:
         """List all ResourceSlices; the list is empty if the cluster does not serve that API."""
         return self._list("/apis/resource.k8s.io/v1/resourceslices", optional=True)
@@ -131,6 +141,10 @@ class Cluster:
     @property
     def _ensembles(self) -> str:
         return f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles"
+
+    @property
+    def _pods(self) -> str:
+        return f"/api/v1/namespaces/{self.namespace}/pods"
 
     @property
     def _jobs(self) -> str:

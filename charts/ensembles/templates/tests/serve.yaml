@@ -1,12 +1,6 @@
 {{- $name := printf "%s-test" (include "ensembles.fullname" .) }}
 {{- $model := .Files.Get "files/test/double.onnx" }}
 {{- $target := .Values.watchNamespaces | default list | first | default .Release.Namespace }}
-{{- define "ensembles.hook" }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-weight: {{ . | quote }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -79,7 +73,8 @@ metadata:
   labels:
     ensembles.dev/test: {{ .Release.Name }}
     app.kubernetes.io/part-of: ensembles
-  {{- include "ensembles.hook" "0" }}
+  {{- /* The GPU test is read with `helm test --logs`, which fails if any test's pod is gone. */}}
+  {{- include (((.Values.tests).gpu).enabled | default false | ternary "ensembles.hookWithLogs" "ensembles.hook") "0" }}
 spec:
   restartPolicy: Never
   serviceAccountName: {{ $name }}
