@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from time import perf_counter
 
 from ensemble_runtime.backends.attributes import read_attributes
@@ -60,6 +61,11 @@ class EngineGuard:
         self._failures = 0
         self._seconds_until_sample = 0.0
         self.is_demoted = False
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the batches hold real requests."""
+        return self._cache.is_serving
 
     def is_sample_due(self, seconds: float) -> bool:
         """Account for a batch that took the engine this long, and return whether to compare it with the reference."""
@@ -127,6 +133,12 @@ class GuardedModel:
         """Serve with `model` until the guard demotes it."""
         self.model, self.reference, self._guard = model, reference, guard
 
+    def reserve_memory(self, inputs: Sequence[Array]) -> None:
+        """While the model loads, let the reference allocate what it needs for a batch, so that profiles include it."""
+        if not self._guard.is_serving:
+            with suppress(Exception):  # the engine may serve all the same
+                self.reference.predict(inputs)
+
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`. An error of the reference model is the request's fault, and propagates."""
         guard, started = self._guard, perf_counter()
@@ -174,6 +186,7 @@ class PaddedModel:
         """With `sticky_size`, a batch is padded further to spare the model new plans."""
         self.model = model
         self.sticky_size = sticky_size
+        self._reserved_elements = 0
         self._last_shape: tuple[int, ...] | None = None
         self._largest: dict[tuple[int, ...], int] = {}
         """The largest batch so far for each row shape. Padding stays below it, and so within the profiled memory."""
@@ -186,6 +199,7 @@ class PaddedModel:
         size = self._select_size(min(1 << (count - 1).bit_length(), limit), shape)
         if size > count:
             inputs = [values.take(range(size), axis=0, mode="wrap") for values in inputs]
+        self._reserve_for_fallback(inputs)
         outputs = self.model.predict(inputs)
         if len(self._largest) >= _MAX_SHAPES and shape not in self._largest:
             self._largest.clear()
@@ -195,6 +209,12 @@ class PaddedModel:
     def forget_sizes(self) -> None:
         """Pad the next batches as a newly loaded model does."""
         self._largest.clear()
+
+    def _reserve_for_fallback(self, inputs: Sequence[Array]) -> None:
+        """A reference model has an arena of its own, which would otherwise grow with the first large sample."""
+        if isinstance(self.model, GuardedModel) and inputs[0].size > self._reserved_elements:
+            self._reserved_elements = inputs[0].size
+            self.model.reserve_memory(inputs)
 
     def _select_size(self, size: int, shape: tuple[int, ...]) -> int:
         if self.sticky_size is None:

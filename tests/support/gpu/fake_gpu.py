@@ -285,8 +285,9 @@ class Session:
             for i, name in enumerate(node.input):
                 readers.setdefault(name, []).append(i in READ_ON_HOST.get(node.op_type, ()))
         self.on_host = {name for name, places in readers.items() if all(places)}
-        for name in ("get_inputs", "get_outputs", "run"):
+        for name in ("get_inputs", "get_outputs"):
             setattr(self, name, getattr(real, name))
+        self.run = lambda names, inputs, _options=None: real.run(names, inputs)  # the options may name the GPU's arena
         cached = {x for node in model.graph.node if node.op_type in {"GRU", "LSTM", "RNN"} for x in node.input[1:4]}
         weights = sum(x.ByteSize() * (1 + (x.name in cached)) for x in model.graph.initializer)
         gc.collect()  # unreferenced memory is freed

@@ -36,6 +36,7 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
     synthetic_inputs,
 )
+from ensemble_runtime.backends.onnx.arena import ArenaTrimmer
 from ensemble_runtime.backends.onnx.batch_axis import (
     BatchAxis,
     BatchLayout,
@@ -149,6 +150,7 @@ class OnnxModel:
 
             changed = cast_graph_io(path, changed, dict.fromkeys(bf16_names, np.dtype(np.float32)))
             self.session = load(changed)
+        self._trimmer = ArenaTrimmer() if stream is None and _uses_cuda(self.session) else None
         found_inputs = _match_session_tensors("inputs", self.session.get_inputs(), inputs, member.inputs)
         found_outputs = _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs)
         if stream is None:  # with a stream, the graph is cast to the manifest's types
@@ -248,6 +250,7 @@ class OnnxModel:
         """Return the same model, computed by another object with the `run` method of an ONNX Runtime session."""
         model = copy.copy(self)
         model.session, model._is_converted, model.runs_file = session, is_converted, False
+        model._trimmer = None
         return model
 
     def with_graph(self, graph: Any, *, is_converted: bool = False) -> OnnxModel:
@@ -300,6 +303,8 @@ class OnnxModel:
 
     def _run(self, inputs: Sequence[Array]) -> Sequence[Any]:
         given = dict(zip(self.input_names, inputs, strict=True))
+        if self._trimmer is not None:
+            return self._trimmer.run(self.session, self.output_names, given)
         results: Sequence[Any] = self.session.run(self.output_names, given, self._run_options)
         return results
 
