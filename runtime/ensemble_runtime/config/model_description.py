@@ -47,6 +47,7 @@ class ColumnSignature(Schema):
     literal_values: tuple[str, ...] = Field((), description="The words such as None that the model knows as values.")
     is_free_text: bool = Field(False, description="Whether a step after the user's code splits the value into words.")
     reads_codes: bool = Field(False, description="Whether the user's code depends on the list of all categories.")
+    needs_listing: bool = Field(False, description="Whether only the user's rows show whose `categories` these are.")
     is_damaged: bool = Field(False, description="Whether the file has lost the end of the last `categories`.")
     examples: tuple[str, ...] = Field((), description="Valid values; empty if any value of the type is valid.")
 

@@ -88,6 +88,8 @@ def name_categories(
     for use in uses:
         if use.column.is_damaged:
             use = _complete_categories(name, use, lists, values, decisions)
+        if use.column.needs_listing:
+            use = replace(use, listed_categories=use.column.categories)
         if use.column.reads_codes:
             use = _list_sample_categories(name, use, data, decisions)
         if use.column.use is FeatureUse.CODE and not use.column.categories:
@@ -205,7 +207,7 @@ def decide_column(name: str, uses: Sequence[ColumnUse], data: SampleColumn | Non
     deciding = certain if any(use.column.use is not FeatureUse.HASHED for use in certain) else readers
     _require_compatible(name, deciding, data, decisions)
     column = _decide_type(name, deciding, data)
-    column = _widen_type(_decide_encoding(column, uses, data), readers)
+    column = _widen_type(_decide_encoding(column, uses, data), readers, data)
     is_guess = any(use.column.is_guess for use in deciding)
     takes_text = any(use.column.is_text for use in deciding)
     examples = _choose_examples([use.column for use in readers if use.column.is_text == takes_text])
@@ -280,10 +282,14 @@ def _take_sample_type(name: str, uses: Sequence[ColumnUse], data: SampleColumn |
     return TypedColumn(name, data.type, data.type.needs_text)
 
 
-def _widen_type(column: TypedColumn, uses: Sequence[ColumnUse]) -> TypedColumn:
-    """Accept the fractions and the times of day that the models take, even if the sample has none."""
+def _widen_type(column: TypedColumn, uses: Sequence[ColumnUse], data: SampleColumn | None) -> TypedColumn:
+    """Accept all that the models take: fractions and times of day that the sample lacks, and numbers as categories."""
+    is_looked_up = all(use.column.use in (FeatureUse.CODE, FeatureUse.HASHED) for use in uses)
+    has_numbers = data is not None and data.is_numeric and not data.is_empty
+    if column.type is ColumnType.STRING and is_looked_up and has_numbers:  # training converted them to strings
+        return replace(column, type=ColumnType.CATEGORY)
     takes_any_number = all(use.takes_numbers and use.column.type is None for use in uses)
-    if takes_any_number and not column.is_text:
+    if takes_any_number and not column.is_text and column.type is not ColumnType.BOOLEAN:
         return replace(column, type=ColumnType.FLOAT)
     # A Python member declares its types. Any other model gets `datetime64` for both.
     takes_any_time = all(use.column.type in _DATES and use.model.signature.class_name is None for use in uses)

@@ -87,7 +87,10 @@ class TabularBackend(ModelBackend):
 
     def read_source_signature(self, path: Path, source: ModelSource | None) -> Signature:
         estimator, modules = self._open(path, source)
-        columns = probe_columns(estimator, SAMPLE_TABLE.get())
+        sample = SAMPLE_TABLE.get()
+        if estimator.category_lists is not None:
+            estimator = replace(estimator, features=estimator.category_lists.match_sample(sample))
+        columns = probe_columns(estimator, sample)
         takes_only_text = len(columns) == 1 and columns[0].use is FeatureUse.TEXT and not columns[0].name
         datatype = Datatype.FP64 if _needs_float64(estimator) else Datatype.FP32
         table = TensorSignature(
@@ -194,7 +197,7 @@ class TabularBackend(ModelBackend):
 
     def _try(self, path: Path) -> None:
         _limit_memory(_TRIAL_BYTES + _THREAD_BYTES * (os.cpu_count() or 1) + _MAX_EXPANSION * path.stat().st_size)
-        estimator = self.parse(path, 1)
+        estimator = replace(self.parse(path, 1), category_lists=None)  # the manifest may be needed to place them
         count = len(estimator.features)
         if count > MAX_FEATURES or not (count or estimator.takes_frame):
             raise ModelInvalidError(f"got {count} features, expected 1 to {MAX_FEATURES}")

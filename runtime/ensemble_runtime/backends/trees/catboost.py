@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import mmap
+from collections.abc import Sequence
+from functools import partial
 from itertools import chain, compress
 from pathlib import Path
 from typing import Any
@@ -104,41 +106,37 @@ def _read_features(model: Any) -> list[Feature]:
     features = [Feature(name) for name in names]
     for i in model.get_text_feature_indices():
         features[i] = Feature(names[i], FeatureUse.TEXT)
-    for i, known in _find_known_spellings(model).items():
+    candidates = [*_NULL_SPELLINGS, *sorted(NULL_WORDS), *chain(*_BOOLEAN_SPELLINGS, _INTEGERS, _INTEGRAL_FLOATS)]
+    for i in model.get_cat_feature_indices():
+        known = _find_known_values(model, i, candidates)
         features[i] = Feature(
             names[i],
             FeatureUse.HASHED,
             spellings=_choose_spellings(known),
             integer_suffix=_choose_suffix(known),
             hashed_values=sorted(known - set(_NULL_SPELLINGS)),
+            find_known=partial(_find_known_values, model, i),
         )
     return features
 
 
-def _find_known_spellings(model: Any) -> dict[int, set[str]]:
-    """Return the spellings of Booleans, small integers and null that each categorical feature knows.
+def _find_known_values(model: Any, feature: int, candidates: Sequence[str]) -> set[str]:
+    """Return those of some strings that a categorical feature knows.
 
     The file holds only hashes. A value is known if it leads to other leaves than an unseen one.
     """
     import catboost
 
-    categorical = model.get_cat_feature_indices()
-    if not categorical:
-        return {}
     texts = model.get_text_feature_indices()
-    candidates = [*_NULL_SPELLINGS, *sorted(NULL_WORDS), *chain(*_BOOLEAN_SPELLINGS, _INTEGERS, _INTEGRAL_FLOATS)]
-    rows = np.zeros((len(categorical), 1 + len(candidates), len(model.feature_names_)), object)
-    rows[:, :, [*categorical, *texts]] = _UNSEEN
-    for block, feature in zip(rows, categorical, strict=True):
-        block[1:, feature] = candidates
-    matrix = rows.reshape(-1, rows.shape[2])
+    matrix = np.zeros((1 + len(candidates), len(model.feature_names_)), object)
+    matrix[:, [*model.get_cat_feature_indices(), *texts]] = _UNSEEN
+    matrix[1:, feature] = candidates
     if texts:  # leaf indices are not available with text features
         results = catboost.CatBoost.predict(model, matrix, "RawFormulaVal", thread_count=1)
     else:
         results = model.calc_leaf_indexes(matrix, thread_count=1)
-    results = results.reshape(*rows.shape[:2], -1)
-    differs = (results[:, 1:] != results[:, :1]).any(axis=2)
-    return {feature: set(compress(candidates, own)) for feature, own in zip(categorical, differs, strict=True)}
+    results = results.reshape(len(matrix), -1)
+    return set(compress(candidates, (results[1:] != results[0]).any(axis=1)))
 
 
 def _choose_spellings(known: set[str]) -> dict[str, str]:

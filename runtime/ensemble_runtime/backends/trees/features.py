@@ -7,6 +7,7 @@ import math
 import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import cycle
@@ -25,6 +26,7 @@ from ensemble_runtime.backends.tables import (
     parse_value,
     to_pandas,
 )
+from ensemble_runtime.backends.trees.spellings import FindKnown, HashedSpellings, list_spellings
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ModelInvalidError
@@ -54,6 +56,8 @@ class Feature:
     """The known values, all strings or all numbers. A value's position is its code."""
     category_dtype: str | None = None
     """The dtype of integer categories, where the library insists on it."""
+    needs_listing: bool = False
+    """Whether the member must list these categories, because the file does not show that they are this column's."""
     damaged_categories: Sequence[str] = ()
     """Stand-ins for the categories of a file that has lost some of their characters; see `read_stand_ins`."""
     null: Any = np.nan
@@ -64,6 +68,8 @@ class Feature:
     """For hashed categories, ".0" if the model knows integers as floats, "" if as integers; None if it is unknown."""
     hashed_values: Sequence[str] = ()
     """For hashed categories, some of the values that the model knows."""
+    find_known: FindKnown | None = field(default=None, repr=False, compare=False)
+    """For hashed categories, asks the model. `spellings` and `integer_suffix` apply to the values that it lacks."""
     min_categories: int = 0
     """For categories that the file does not name, the number of them that its splits imply."""
     hint: Feature | None = None
@@ -84,6 +90,12 @@ class Feature:
         """The words such as None that the model knows as values."""
         feature = self.hint or self
         return tuple(sorted(NULL_WORDS.intersection([*feature.categories, *feature.hashed_values])))
+
+    def guess_spelling(self, text: str) -> str:
+        """Return a hashed category in the style of those that the model is known to have."""
+        if self.integer_suffix is not None and _INTEGER.fullmatch(text):
+            text = text.removesuffix(".0") + self.integer_suffix
+        return self.spellings.get(text, text)
 
     def can_have_categories(self, categories: Sequence[Any]) -> bool:
         """Return whether a list agrees with what the file records about the codes."""
@@ -121,6 +133,8 @@ class _CategoryIndex(dict[Any, int]):
             # An empty category is the model's own placeholder.
             if b"" not in self or not isinstance(feature.null, str):
                 self[b""] = _NULL
+            if feature.use is FeatureUse.CODE and "nan" in categories and "" not in categories:
+                self[b""] = self[b"nan"]  # the result of `astype(str)`
         elif self._has_text:
             self.update({code: code for code in range(len(categories))})
         else:
@@ -155,6 +169,9 @@ class _CategoryIndex(dict[Any, int]):
         text = element.decode(errors="replace")
         if self._column.type is None and text.lower() in MISSING_VALUES:
             return _NULL
+        if self._column.type is ColumnType.CATEGORY and self._has_text:
+            spellings = map(str.encode, list_spellings(text, is_string=False))
+            return next((self[spelling] for spelling in spellings if spelling in self), _UNKNOWN)
         try:
             return self._numbers.get(float(text), _UNKNOWN) if "." in text else _UNKNOWN
         except ValueError:
@@ -179,6 +196,7 @@ class FeatureReader:
         self.feature = feature
         self.column = column
         self._member = member.name
+        self._spellings = self._open_spellings([feature])
         self.label = column.name or feature.name or str(column.position)
         listed = (member.categories or {}).get(column.name)
         self.categories = feature.categories if listed is None else self._parse_categories(listed)
@@ -194,6 +212,17 @@ class FeatureReader:
         if feature.has_text_categories and not column.is_text and column.name:
             message = "member '%s': column '%s' is numeric, so its values are category codes"
             logger.warning(message, member.name, self.label)
+
+    def _open_spellings(self, features: Sequence[Feature]) -> HashedSpellings | None:
+        models = [feature.find_known for feature in features if feature.find_known is not None]
+        is_string = self.column.type is ColumnType.STRING
+        return HashedSpellings(models, self.feature.guess_spelling, is_string=is_string) if models else None
+
+    def share(self, readers: Sequence[FeatureReader]) -> FeatureReader:
+        """Return a copy whose results suit the models of all these readers."""
+        shared = copy(self)
+        shared._spellings = self._open_spellings([reader.feature for reader in readers])
+        return shared
 
     def _parse_categories(self, listed: Sequence[str]) -> list[Any]:
         if self.column.holds_strings:
@@ -304,11 +333,7 @@ class FeatureReader:
             texts = [element.decode() for element in elements.tolist()]
         else:
             texts = [_spell_number(number, self.column.type) for number in elements.tolist()]
-        suffix = self.feature.integer_suffix
-        if suffix is not None:
-            texts = [text.removesuffix(".0") + suffix if _INTEGER.fullmatch(text) else text for text in texts]
-        spellings = self.feature.spellings
-        return np.array([spellings.get(text, text) for text in texts] if spellings else texts, object)
+        return np.array(texts if self._spellings is None else self._spellings.spell(texts), object)
 
 
 def _spell_number(number: float, column_type: ColumnType | None) -> str:
@@ -386,12 +411,22 @@ class FeatureTable:
                 coded.setdefault((reader.column.input, reader.index.is_rounded), {})[i] = reader
         return [_CodedColumns(readers) for readers in coded.values()], uncoded
 
+    def share(self, tables: Sequence[FeatureTable]) -> FeatureTable:
+        """Return a copy that encodes for the members of all these tables, which have this one's `describe_encoding`."""
+        shared = copy(self)
+        shared.members = tuple(name for table in tables for name in table.members)
+        readers = [reader.share([table.readers[i] for table in tables]) for i, reader in enumerate(self.readers)]
+        shared._converted = [(i, readers[i]) for i, _ in self._converted]
+        shared._uncoded = {i: readers[i] for i in self._uncoded}
+        shared.readers = readers
+        return shared
+
     def describe_encoding(self) -> str:
         """Return a key that is equal only for tables that read the same inputs alike."""
         parts = []
         for reader in self.readers:
             # These fields differ between folds, and only inform `init`.
-            feature = replace(reader.feature, hashed_values=(), min_categories=0)
+            feature = replace(reader.feature, hashed_values=(), min_categories=0, needs_listing=False)
             parts.append((feature, reader.column, list(reader.categories)))
         return repr(parts)
 

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
-from ensemble_runtime.backends.trees.features import Feature
+from ensemble_runtime.backends.trees.category_lists import CategoryLists
 from ensemble_runtime.backends.trees.model import (
     Estimator,
     Forest,
@@ -22,8 +21,7 @@ from ensemble_runtime.backends.trees.model import (
     sigmoid,
     softmax,
 )
-from ensemble_runtime.config.model_description import FeatureUse, LastOperator
-from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.config.model_description import LastOperator
 
 _ZERO = float(np.float32(1e-35))
 """LightGBM reads a value of at most this magnitude as 0."""
@@ -49,67 +47,32 @@ def parse_text(text: str, threads: int) -> Estimator:
     header = _read_fields(text.partition("\nTree=")[0])
     objective, names = header.get("objective", "custom"), header["feature_names"].split(" ")
     declared = re.search(r"^\[categorical_feature: ([\d,]+)\]", text, re.MULTILINE)
-    categories = _assign_categories(
+    has_names = names != [f"Column_{i}" for i in range(len(names))]
+    lists = CategoryLists(
+        names if has_names else [""] * len(names),
         booster.pandas_categorical or (),
         header["feature_infos"].split(" "),
         set(map(int, declared[1].split(","))) if declared else set(),
     )
-    has_names = names != [f"Column_{i}" for i in range(len(names))]
     name = objective.partition(" ")[0]
     operator = classify_objective(
         is_classifier=name in ("binary", "multiclass", "cross_entropy"), has_independent_labels=name == "multiclassova"
     )
-    features = [Feature(own if has_names else "") for own in names]
-    for i, values in categories.items():
-        features[i] = Feature(features[i].name, FeatureUse.CODE, values)
     predict = partial(booster.predict, num_threads=threads)
     return Estimator(
-        features,
+        lists.guess_features(),
         predict,
         LastOperator.LINEAR if name == "custom" else operator,
         objective,
-        predict_frame=predict if categories else None,
+        predict_frame=predict if booster.pandas_categorical else None,
         read_forest=partial(_read_forest, text),
         needs_float64=None,
+        category_lists=lists if booster.pandas_categorical else None,
     )
 
 
 def _read_fields(block: str) -> dict[str, str]:
     return {key: value for key, _, value in (line.partition("=") for line in block.split("\n"))}
-
-
-def _assign_categories(
-    lists: Sequence[Sequence[Any]], infos: Sequence[str], declared: set[int]
-) -> dict[int, Sequence[Any]]:
-    """Return the categories of each pandas `category` column. The file lists them in order, but not their columns.
-
-    Args:
-        lists: The categories of each such column.
-        infos: For each feature its range `[min:max]`, its categorical codes `a:b:c`, or `none` if it is unused.
-        declared: The categorical features. An ordered `category` column is not among them, but an integer one may be.
-
-    Raises:
-        ModelInvalidError: The columns cannot be identified.
-    """
-
-    def can_hold(feature: int, count: int) -> bool:
-        codes = [] if infos[feature] == "none" else map(float, infos[feature].strip("[]").split(":"))
-        return all(code.is_integer() and -1 <= code < count for code in codes)
-
-    def assign(features: Sequence[int], counts: Sequence[int]) -> list[int]:
-        remaining = iter(features)
-        return [next((i for i in remaining if can_hold(i, count)), -1) for count in counts]
-
-    counts = [len(values) for values in lists]
-    categorical = {i for i, info in enumerate(infos) if i in declared or info[0] not in "[n"}
-    for candidates in (sorted(categorical), range(len(infos))):
-        earliest, latest = assign(candidates, counts), assign(candidates[::-1], counts[::-1])[::-1]
-        if earliest == latest and -1 not in earliest:
-            return dict(zip(earliest, lists, strict=True))
-    raise ModelInvalidError(
-        "the file does not show which features its `pandas_categorical` lists belong to; train with unordered "
-        "`category` columns for all categorical features, or with integer codes for all"
-    )
 
 
 def _read_forest(text: str) -> Forest:

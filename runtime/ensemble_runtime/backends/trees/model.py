@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, cast_output, match_tensors
+from ensemble_runtime.backends.trees.category_lists import CategoryLists
 from ensemble_runtime.backends.trees.features import Feature, FeatureTable
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
@@ -147,6 +148,8 @@ class Estimator:
     """The same model with another output, which a manifest selects by that output's name."""
     ignore_unknown_numbers: Callable[[], None] | None = None
     """Makes the encoders accept unknown numbers, for manifests of earlier releases; see `TabularModel`."""
+    category_lists: CategoryLists | None = None
+    """LightGBM's categories. `features` has them only as far as the file shows their columns."""
 
     @property
     def output(self) -> str:
@@ -170,6 +173,8 @@ class TabularModel:
         requested = member.outputs.get(outputs[0].name, outputs[0].name)
         if estimator.alternative is not None and requested == estimator.alternative.output:
             estimator = estimator.alternative
+        if estimator.category_lists is not None:
+            estimator = replace(estimator, features=estimator.category_lists.match_listed(member.categories or {}))
         match_tensors("outputs", [estimator.output], outputs, member.outputs)
         self.estimator = estimator
         self.predictor = estimator.predict
@@ -185,7 +190,7 @@ class TabularModel:
             self.table.require_numbers()
             # XGBoost takes the codes of unnamed categories only in a matrix.
             coded = [reader for reader in self.table.readers if reader.feature.use is FeatureUse.CODE]
-            if any(reader.feature.lacks_categories or not reader.categories for reader in coded):
+            if not coded or any(reader.feature.lacks_categories or not reader.categories for reader in coded):
                 self._predict_frame = None
 
     def encode(self, inputs: Sequence[Array]) -> Array:
@@ -211,8 +216,7 @@ class TabularModel:
     def share_encoder(self, models: Sequence[TabularModel]) -> Callable[[Sequence[Array]], Array]:
         """Return an `encode` that reports unknown categories for all these models, which have this one's encoding."""
         shared = copy(self)
-        shared.table = copy(self.table)
-        shared.table.members = tuple(name for model in models for name in model.table.members)
+        shared.table = self.table.share([model.table for model in models])
         return shared.encode
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:

@@ -78,6 +78,7 @@ def _describe_column(feature: Feature, data: SampleColumn | None, takes_frame: b
         name=feature.name,
         use=feature.use,
         min_categories=feature.min_categories,
+        needs_listing=feature.needs_listing,
         literal_values=feature.literal_values,
         is_free_text=hint.use is FeatureUse.TEXT,
     )
@@ -155,7 +156,7 @@ def run_columns(
     """
     specs, arrays = make_example_inputs(columns, numbers)
     names = name_columns(columns)
-    categories = {name: column.categories for name, column in zip(names, columns, strict=True) if column.is_damaged}
+    categories = {name: x.categories for name, x in zip(names, columns, strict=True) if x.is_damaged or x.needs_listing}
     fields: dict[str, Any] = {"columns": names, "categories": {**categories, **(listed or {})}}
     member = Member.model_construct(name="model", **fields)  # the model is loaded already, and needs no source
     output = TensorSpec(name=estimator.output, datatype=Datatype.FP32, shape=(-1,))

@@ -16,6 +16,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import catboost, lightgbm, xgboost
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.booster_steps import can_expose_booster, expose_booster, has_unplaced_categories
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
 from ensemble_runtime.backends.trees.model import Estimator, Forest, Tree, identity, sigmoid, softmax
@@ -192,14 +193,18 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     )
     estimator = replace(estimator, ignore_unknown_numbers=partial(_ignore_unknown_numbers, parts))
     estimator = _describe_output(estimator, model, last, method)
+    booster = _try_wrap_booster(last, threads)
     if _is_outlier_detector(last) and method != "predict":
         # Earlier releases served the labels under this name.
         labels = replace(estimator, predict=bind("predict"), predict_frame=bind("predict"), output_name="prediction")
         return replace(estimator, alternative=labels)
     steps = [step for _, step in model.steps] if isinstance(model, Pipeline) else [model]
-    if not _is_forest(steps[-1]):
-        return estimator
-    return _expose_forest(estimator, model[:-1] if len(steps) > 1 else None, last, method, convert)
+    head = model[:-1] if len(steps) > 1 else None
+    if _is_forest(steps[-1]):
+        return _expose_forest(estimator, head, last, method, convert)
+    if booster is not None and last is steps[-1] and can_expose_booster(head, last, booster):
+        return expose_booster(estimator, head, last, booster, convert)
+    return estimator
 
 
 def _find_last_step(model: Any) -> Any:
@@ -254,6 +259,13 @@ def _ignore_unknown_numbers(parts: Sequence[Any]) -> None:
             part.unknown_value = -1
 
 
+def _try_wrap_booster(step: Any, threads: int) -> Estimator | None:
+    try:
+        return _wrap_booster(step, threads)
+    except ModelInvalidError:  # the library can still run it
+        return None
+
+
 def _read_booster_features(step: Any, threads: int) -> Sequence[Feature] | None:
     if not hasattr(step, "predict"):
         return None
@@ -261,7 +273,9 @@ def _read_booster_features(step: Any, threads: int) -> Sequence[Feature] | None:
         booster = _wrap_booster(step, threads)
     except ModelInvalidError:  # the library may still know how to read its columns
         return []
-    return None if booster is None else booster.features
+    if booster is None:
+        return None
+    return [] if has_unplaced_categories(booster) else booster.features
 
 
 def _is_classifier(model: Any) -> bool:

@@ -70,22 +70,22 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
     rounds = 0 if best is None else int(best) + 1
     features = _read_features(booster)
     wants_margin = objective == "multi:softmax"  # its predictions are labels
+    kind = "margin" if wants_margin else "value"
 
     def predict(matrix: Array) -> Array:
         values: Array
         if is_linear:
             values = booster.predict(xgboost.DMatrix(matrix), output_margin=wants_margin, validate_features=False)
         else:
-            kind = "margin" if wants_margin else "value"
             values = booster.inplace_predict(
                 matrix, iteration_range=(0, rounds), predict_type=kind, validate_features=False
             )
         return softmax(values) if wants_margin else values
 
     def predict_frame(frame: Any) -> Array:
-        rows = xgboost.DMatrix(frame, missing=missing, enable_categorical=True, nthread=threads)
-        values: Array = booster.predict(
-            rows, output_margin=wants_margin, iteration_range=(0, rounds), validate_features=False
+        # `XGBModel.predict` does the same. Unlike a DMatrix, this accepts infinity.
+        values: Array = booster.inplace_predict(
+            frame, iteration_range=(0, rounds), predict_type=kind, missing=missing, validate_features=False
         )
         return softmax(values) if wants_margin else values
 

@@ -170,8 +170,9 @@ def wrap_lightgbm(model: Any) -> TableModel:
 
     def to_table(frame: Frame) -> Any:
         frame = frame.set_axis(names, axis=1)
-        for name in _find_category_columns(frame, category_lists, declared):
-            frame[name] = frame[name].astype("category")
+        columns = _find_category_columns(frame, category_lists, declared)
+        for name, categories in zip(columns, category_lists, strict=True):
+            frame[name] = to_training_dtype(frame[name], categories)
         # pandas reads a Boolean column with gaps as objects, which LightGBM rejects.
         return frame.astype(dict.fromkeys(frame.columns[frame.dtypes == "object"], float))
 

@@ -101,6 +101,8 @@ def to_training_dtype(column: Any, categories: Sequence[Any]) -> Any:
     import pandas
 
     values = column.astype(object)
+    if any(isinstance(category, str) for category in categories):  # training may have applied `astype(str)`
+        values = values.where(values.isin(categories), values.where(values.notna()).map(str))
     return pandas.Categorical(values.where(values.isin(categories)), categories=categories)
 
 
