@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sys
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -192,8 +193,8 @@ def init(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A sample table with the input columns in training order, which gives their types, or a folder of "
-            "photos. The predictions for its rows are compared with those of the libraries.",
+            help="A sample table with the input columns in training order, which gives their types, a NumPy file, or a "
+            "folder of photos. The predictions for its rows are compared with those of the libraries.",
         ),
     ] = None,
     no_verify: Annotated[
@@ -285,8 +286,11 @@ def init(
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
     from ensemblectl.data.items import is_item_data
+    from ensemblectl.init.decisions import Decisions
     from ensemblectl.init.evidence import Hints
-    from ensemblectl.init.generate import ImageOptions, generate_manifest, parse_rule, read_sample_table
+    from ensemblectl.init.generate import ImageOptions, generate_manifest, parse_rule, report_decisions
+    from ensemblectl.init.inputs.sample_file import add_sample
+    from ensemblectl.init.outputs.scales import compare_scales
 
     _check_image_options(image, normalize, text)
     images = None if image is None else ImageOptions(parse_image_size(image), normalize)
@@ -298,11 +302,12 @@ def init(
         parse_assignments("--task", task or []),
         parse_name_lists("--classes", classes or []),
         parse_name_lists("--columns", columns or []),
-        {} if data is None or is_item_data(data) else read_sample_table(data, text_format, labels),
         allow_code=allow_code,
         allow_pickle=allow_pickle,
         model=model,
     )
+    if data is not None and not is_item_data(data):
+        hints = add_sample(hints, data, text_format, labels)
     shapes = parse_shapes(shape or [])
     if training_env:
         from ensemblectl.init.training_versions import find_trained_models
@@ -316,7 +321,12 @@ def init(
             return
         from ensemblectl.verify.run import verify_new_manifest
 
-        verify_new_manifest(manifest, data, text_format, labels, strict=strict, allow_pickle=allow_pickle)
+        decisions = Decisions()
+        inspect = partial(compare_scales, hints, decisions)
+        verify_new_manifest(
+            manifest, data, text_format, labels, strict=strict, allow_pickle=allow_pickle, inspect_outputs=inspect
+        )
+        report_decisions(decisions, strict=strict)
 
     def can_reduce_decoding(manifest: Manifest) -> bool:
         if data is None or no_verify:

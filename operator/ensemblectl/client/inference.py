@@ -203,7 +203,8 @@ def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.gene
     integers = dtype.kind in "iu" and array.dtype.kind in "iu"
     if not integers and not np.can_cast(array.dtype, dtype, "same_kind"):
         raise DataError(f"data '{tensor.name}': got {array.dtype}, expected {tensor.datatype.value} ({dtype})")
-    if array.dtype.kind == "f" and np.isinf(array).any():  # the server would count the rows per request
+    must_be_finite = array.dtype.kind == "f" and not tensor.allow_infinity
+    if must_be_finite and np.isinf(array).any():  # the server would count the rows per request
         row, *index = np.argwhere(np.isinf(array))[0].tolist()
         column = f"'{tensor.columns[index[-1]]}'" if tensor.columns else ", ".join(map(str, index)) or "0"
         raise DataError(f"data '{tensor.name}': row {row}, column {column} is infinite; expected a finite number")

@@ -54,6 +54,7 @@ class TensorMetadata:
     """The types of the files that a client may send instead of the tensor. A BYTES input accepts only files."""
     literal_values: Mapping[str, Sequence[str]] | None = None
     """By column, the words such as None that are not null in a CSV file."""
+    allow_infinity: bool = False
 
 
 @dataclass(frozen=True)
@@ -197,6 +198,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
             tensor.column_types or (),
             tensor.media_types or (),
             tensor.literal_values,
+            bool(tensor.allow_infinity),
         )
         for tensor in signature.inputs
     ]
@@ -273,9 +275,20 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
     types = tuple(map(ColumnType, json.loads(parameters.get(f"column_types.{name}") or "[]")))
     media_types = tuple(json.loads(parameters.get(f"media_types.{name}") or "[]"))
     literal_values = json.loads(parameters.get(f"literal_values.{name}") or "null")
+    allow_infinity = parameters.get(f"allow_infinity.{name}") == "true"
     datatype = Datatype(document["datatype"])
     return TensorMetadata(
-        name, datatype, shape, max_length, max_bytes, examples, columns, types, media_types, literal_values
+        name,
+        datatype,
+        shape,
+        max_length,
+        max_bytes,
+        examples,
+        columns,
+        types,
+        media_types,
+        literal_values,
+        allow_infinity,
     )
 
 

@@ -72,13 +72,10 @@ def read_typed_rows(file: Path, text_format: TextFormat = _DETECTED) -> dict[str
     """Read all columns of a table with their types; see `read_rows`.
 
     Raises:
-        DataError: The content is malformed or ambiguous, or is not a table with named columns.
+        DataError: The content is malformed or ambiguous.
     """
     sources = find_sources(file)
-    columns = {} if isinstance(sources, ImageFolder) else read_typed_columns(sources, text_format, cache(note))
-    if "" in columns or not any(column.values.ndim == 1 for column in columns.values()):
-        raise DataError(f"--data: {file} has no named columns; expected a table such as CSV, Parquet or JSON records")
-    return columns
+    return {} if isinstance(sources, ImageFolder) else read_typed_columns(sources, text_format, cache(note))
 
 
 def read_selected(sources: Sources, schema: TableSchema, text_format: TextFormat) -> Arrays | ImageFolder:

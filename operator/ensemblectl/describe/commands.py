@@ -27,6 +27,7 @@ class UnpackedEnsemble(Schema):
 
     files: tuple[Path, ...] = Field((), description="Empty if the ensemble has to be served as one member.")
     obstacle: str = Field("", description="The reason why the ensemble cannot be unpacked.")
+    has_rule: bool = Field(False, description="Whether the file combines its members, unlike a list of models.")
     rule: RuleName = DEFAULT_RULE
     weights: tuple[float, ...] = Field((), description="One for each file, or none if they are equal.")
     classes: tuple[str, ...] = Field((), description="The labels, if the members were trained on their positions.")

@@ -52,6 +52,10 @@ logger = logging.getLogger(__name__)
 
 _PROBE_LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
 """Lengths to try for a variable dimension, longest first."""
+_LONG_PROBE_LENGTH = 32_768
+"""The length to try if a model rejects all those, as one with a wide receptive field does."""
+_LENGTH_HEADROOM = 4
+"""Later rows may be this many times as long as the longest of `--data`."""
 _MAX_MULTI_AXIS_LENGTH = 256
 """The limit for rows with several variable dimensions, such as images, which would otherwise take minutes."""
 _PROBE_ROWS = (3, 2)
@@ -117,7 +121,7 @@ def _describe_file(
     metadata = read_metadata(siblings, resolved.metadata | evidence.metadata | _name_features(signature))
     if metadata.fit_signature is not None and not request.shapes:
         complete = metadata.fit_signature(complete)
-    complete, observed = _run_model(path, complete, request.table)
+    complete, observed = _run_model(path, complete, request)
     observed = with_audio_length(observed, complete, metadata.sampling_rate)
     observed = _with_operators(observed, evidence)
     if any(x.datatype is Datatype.FP64 for x in observed.outputs):
@@ -148,15 +152,56 @@ def _name_features(signature: Signature) -> dict[str, str]:
     return {"feature_names": json.dumps(names, ensure_ascii=False)} if names else {}
 
 
-def _run_model(path: Path, signature: Signature, table: Sequence[SampleColumn]) -> tuple[Signature, Sample]:
+def _run_model(path: Path, signature: Signature, request: DescriptionRequest) -> tuple[Signature, Sample]:
     """Run a model on synthetic inputs. The user's code gets the user's rows, of which some become its examples."""
+    table = request.table
     if signature.inputs and signature.inputs[0].takes_any_columns and not table:
         raise ModelInvalidError("takes a DataFrame with any columns; pass --data SAMPLE.csv to name them")
     if not table or not format_info(signature.format).runs_code:
-        return signature, sample_model(path, signature)
+        sample = sample_model(path, signature, _find_longest_row(signature, request))
+        return _probe_infinity(path, signature, table), sample
     run = _open_model(path, signature)
     signature = with_sample_rows(run, signature, table)
     return keep_first_rows(signature, _EXAMPLE_ROWS), _probe(run, signature.inputs)
+
+
+def _find_row_shape(
+    signature: Signature, tensor: TensorSignature, request: DescriptionRequest
+) -> tuple[int, ...] | None:
+    """Return the shape of the largest row that `--data` has for an input. A single array needs no name."""
+    if len(signature.inputs) == len(request.row_shapes) == 1:
+        return next(iter(request.row_shapes.values()))
+    return request.row_shapes.get(tensor.name or "")
+
+
+def _find_longest_row(signature: Signature, request: DescriptionRequest) -> int:
+    """Return the largest size that `--data` has on a variable axis, or 0."""
+    lengths = [0]
+    for tensor in signature.inputs:
+        sizes = zip(_find_row_shape(signature, tensor, request) or (), (tensor.shape or ())[1:], strict=False)
+        lengths += [size for size, declared in sizes if declared == -1]
+    return max(lengths)
+
+
+def _probe_infinity(path: Path, signature: Signature, table: Sequence[SampleColumn]) -> Signature:
+    """If `--data` has infinite values, try them on a graph that takes a matrix. It may hold trees."""
+    if len(signature.inputs) != 1 or not any(column.has_infinity for column in table):
+        return signature
+    (tensor,) = signature.inputs
+    is_matrix = len(tensor.shape or ()) == 2 and tensor.datatype is not None and tensor.datatype.fractions
+    if tensor.features or not is_matrix:
+        return signature
+    is_accepted = _accepts_infinity(_open_model(path, signature), tensor)
+    return signature.model_copy(update={"inputs": (tensor.model_copy(update={"accepts_infinity": is_accepted}),)})
+
+
+def _accepts_infinity(run: UncheckedModel, tensor: TensorSignature) -> bool:
+    try:
+        results = [run([make_rows(tensor, [cell], tensor.fixed_batch or 1)]) for cell in ("inf", "-inf")]
+    except Exception:  # model libraries raise arbitrary exceptions
+        return False
+    arrays = [_as_array(values) for outputs in results for _, values in outputs]
+    return all(np.isfinite(values).all() for values in arrays if values is not None and values.dtype.kind == "f")
 
 
 def _open_model(path: Path, signature: Signature) -> UncheckedModel:
@@ -214,6 +259,8 @@ def _complete_signature(signature: Signature, others: Sequence[Signature], reque
         if tensor.kind is not None:
             raise ModelInvalidError(f"input '{tensor.name}' is {tensor.kind}; expected numbers")
         stated = request.shapes.get(tensor.name or "")
+        if stated is None and tensor.shape is None:
+            stated = _find_row_shape(signature, tensor, request)
         if stated is not None:
             datatype = tensor.datatype or Datatype.FP32
             inputs.append(tensor.model_copy(update={"shape": (-1, *stated), "datatype": datatype}))
@@ -232,17 +279,18 @@ def _infer_from_others(tensor: TensorSignature, index: int, count: int, others: 
     if not candidates:
         raise ModelInvalidError(
             f"the file does not record the shape of input '{tensor.name}'; give it without the batch axis, "
-            f"e.g. --shape {tensor.name}=3,224,224"
+            f"e.g. --shape {tensor.name}=3,224,224, or pass --data ROWS.npy"
         )
     source = candidates[0]
     return tensor.model_copy(update={"shape": (-1, *(source.shape or ())[1:]), "datatype": source.datatype})
 
 
-def sample_model(path: Path, signature: Signature) -> Sample:
+def sample_model(path: Path, signature: Signature, real_length: int = 0) -> Sample:
     """Run a model on synthetic inputs.
 
     Args:
         signature: Its signature, with a shape and a datatype for every input.
+        real_length: The largest size of a variable axis in the user's rows, or 0.
 
     Raises:
         ModelInvalidError: The model cannot be loaded, or rejects all inputs that were tried.
@@ -251,14 +299,14 @@ def sample_model(path: Path, signature: Signature) -> Sample:
     run = _open_model(path, signature)
     named = {tensor.name: tensor.classes for tensor in signature.outputs or () if tensor.classes}
     if named:
-        found = _probe(run, signature.inputs)
+        found = _probe(run, signature.inputs, real_length)
         outputs = (x.model_copy(update={"classes": named.get(x.name, ())}) for x in found.outputs)
         return found.model_copy(update={"outputs": tuple(outputs)})
     if format_info(signature.format).has_traced_shapes and (text := _with_variable_length(signature)) is not None:
         with suppress(ModelInvalidError):  # a trace records the example's length, but text models usually accept others
             return _probe(run, text)
     try:
-        return _probe(run, signature.inputs)
+        return _probe(run, signature.inputs, real_length)
     except ModelInvalidError:
         if not any(x.datatype is Datatype.BYTES for x in signature.inputs):
             raise
@@ -274,7 +322,7 @@ def _with_variable_length(signature: Signature) -> tuple[TensorSignature, ...] |
     return tuple(x.model_copy(update={"shape": (-1, -1)}) for x in signature.inputs) if tokens else None
 
 
-def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature]) -> Sample:
+def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature], real_length: int = 0) -> Sample:
     shapes = [x.shape or () for x in inputs]
     variable = max(shape[1:].count(-1) for shape in shapes)
     if not variable:
@@ -283,15 +331,43 @@ def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature]) -> Sample:
             with suppress(ModelInvalidError):  # torch.export may bound the batch size
                 runs[0] = _SMALL_ROWS, _run_synthetic(run, inputs, _SMALL_ROWS, 0)
         return _merge_runs(shapes, runs, None)
-    failed: ModelInvalidError | None = None
     tried = [length for length in _PROBE_LENGTHS if variable == 1 or length <= _MAX_MULTI_AXIS_LENGTH]
-    for longest, shorter in zip(tried, [*tried[1:], tried[-1] // 2], strict=True):
+    if real_length:
+        with suppress(ModelInvalidError):  # if the rows do not fit the model, verification reports that
+            return _probe_lengths(run, inputs, _list_lengths_above(real_length, variable, tried[0]), real_length // 2)
+    try:
+        return _probe_lengths(run, inputs, tried, tried[-1] // 2)
+    except ModelInvalidError as error:
+        if variable == 1:
+            with suppress(ModelInvalidError):
+                return _probe_lengths(run, inputs, [_LONG_PROBE_LENGTH], _LONG_PROBE_LENGTH // 2)
+        remedy = "if it needs other sizes, pass real rows with --data ROWS.npy, or a fixed shape with --shape"
+        raise ModelInvalidError(f"{error}; {remedy}") from error
+
+
+def _list_lengths_above(real_length: int, variable_axes: int, default: int) -> list[int]:
+    """Return the limits to try for rows of this length, longest first. The memory of an image grows faster."""
+    headroom = _LENGTH_HEADROOM if variable_axes == 1 else 2
+    lengths = [max(default, headroom * real_length)]
+    while lengths[-1] // 2 > real_length:
+        lengths.append(lengths[-1] // 2)
+    return [*lengths, real_length]
+
+
+def _probe_lengths(
+    run: UncheckedModel, inputs: Sequence[TensorSignature], tried: Sequence[int], shortest: int
+) -> Sample:
+    """Run a model on the longest of some lengths that it accepts, and on the next one, or else on `shortest`."""
+    shapes = [x.shape or () for x in inputs]
+    has_one_axis = max(shape[1:].count(-1) for shape in shapes) == 1
+    failed: ModelInvalidError | None = None
+    for longest, shorter in zip(tried, [*tried[1:], shortest], strict=True):
         try:
             long = _run_synthetic(run, inputs, _PROBE_ROWS[0], longest)
         except ModelInvalidError as error:
             failed = error
             continue
-        if failed is not None and variable == 1:
+        if failed is not None and has_one_axis:
             longest = _bisect_max_length(run, inputs, longest, 2 * longest)
         try:
             short = _run_synthetic(run, inputs, _PROBE_ROWS[1], shorter)

@@ -138,6 +138,7 @@ def _unpack_estimator(ensemble: Any, request: UnpackRequest, find_obstacle: Call
         return UnpackedEnsemble(
             files=_save_models([*members, ("final", ensemble.final_estimator_)], request),
             classes=tuple(classes),
+            has_rule=True,
             is_stacked=True,
             passthrough=tuple(ensemble.feature_names_in_) if ensemble.passthrough else (),
         )
@@ -156,7 +157,7 @@ def _unpack_voter(voter: Any, members: NamedModels, classes: Sequence[str], requ
     if getattr(voter, "voting", "soft") == "hard":
         rule = Rule.HARD_VOTE
     return UnpackedEnsemble(
-        files=_save_models(members, request), rule=rule, weights=tuple(weights), classes=tuple(classes)
+        files=_save_models(members, request), has_rule=True, rule=rule, weights=tuple(weights), classes=tuple(classes)
     )
 
 

@@ -17,7 +17,7 @@ from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
-from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.outputs import combined_spec, joins_quantiles
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import keeps_outputs
@@ -293,6 +293,11 @@ def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) ->
         DataError: The rule changes the output's shape, so its meaning is unknown.
     """
     combination = spec.combination.of(output, spec.outputs)
+    if joins_quantiles(output, combination):
+        raise DataError(
+            f"cannot evaluate output '{output.name}': its members predict different quantiles, so their scores are not "
+            "comparable; evaluate a manifest with the members of one level"
+        )
     shape = combined_spec(output, combination, sum(not member.shadow for member in spec.members)).shape
     if shape != output.shape and output.kind is not OutputKind.EMBEDDING:
         raise DataError(

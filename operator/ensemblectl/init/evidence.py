@@ -78,6 +78,10 @@ class Hints:
     allow_pickle: bool = False
     model: str | None = None
     """`--model`: which of the models in a saved ensemble to serve."""
+    has_saved_rule: bool = False
+    """Whether the models come from a saved ensemble that combines them, whatever each of them predicts."""
+    row_shapes: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    """If `--data` holds tensors and not a table, the largest row of each array, by its name."""
 
 
 NO_HINTS = Hints()

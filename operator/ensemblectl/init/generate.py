@@ -20,16 +20,13 @@ from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSourc
 from ensemble_runtime.config.model_description import (
     DescriptionRequest,
     ResolvedModel,
-    SampleColumn,
     TokenizerInfo,
 )
 from ensemble_runtime.config.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemble_runtime.tables.columns import match_columns
 from ensemble_runtime.util.filesystems import is_bucket_uri
 from ensemble_runtime.versions.pins import Pins, restore_versions
 from ensemblectl.choices import Normalization
-from ensemblectl.data.files import TextFormat, read_typed_rows
 from ensemblectl.describe.commands import DESCRIBE, RESOLVE
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.init.decisions import Decisions
@@ -38,7 +35,6 @@ from ensemblectl.init.evidence import Hints, InspectedModel, require_runnable
 from ensemblectl.init.importers.base import ImportedMembers
 from ensemblectl.init.importers.registry import reject_remote_ensemble
 from ensemblectl.init.imports import Imports, import_ensembles
-from ensemblectl.init.inputs.sample_table import describe_column
 from ensemblectl.init.manifest import MemberEntry, render_manifest, render_spec
 from ensemblectl.init.preprocessing.image_graph import ImageGraph, graph_digest, write_graphs
 from ensemblectl.init.preprocessing.images import infer_image_signature
@@ -210,7 +206,7 @@ def generate_manifest(
             draft = _infer_manifest(imports, name, hints, shapes, images, text=text, folder=folder)
         else:
             draft = _Draft(render_spec(str(name), imports.ensemble.spec), imports.decisions)
-        _report_decisions(draft.decisions, strict=strict)
+        report_decisions(draft.decisions, strict=strict)
         loaded = load_manifest(draft.text, folder=str(folder), source="the manifest")  # the rule may not fit
         write_graphs(draft.graphs, folder)
         warn_about_versions(loaded.ensemble.spec)
@@ -300,7 +296,7 @@ def _infer_manifest(
     return _Draft(manifest, decisions, graphs)
 
 
-def _report_decisions(decisions: Decisions, *, strict: bool) -> None:
+def report_decisions(decisions: Decisions, *, strict: bool) -> None:
     """Log the notes and the guesses.
 
     Raises:
@@ -416,17 +412,6 @@ def _find_possible_versions(paths: Sequence[Path]) -> list[Path]:
     return [path for path in numbered if counts[path.parent.parent] > 1 and not (path.parent.parent / "0").exists()]
 
 
-def read_sample_table(file: Path, text_format: TextFormat, labels: str | None) -> dict[str, SampleColumn]:
-    """Return the columns of a table except `labels`, with their types.
-
-    Raises:
-        DataError: The file is unreadable or is not a table, or it has no column `labels`.
-    """
-    columns = read_typed_rows(file, text_format)
-    excluded = match_columns([labels], columns) if labels else []
-    return {name: describe_column(name, *column) for name, column in columns.items() if name not in excluded}
-
-
 def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
     """Return the URI, digest and format of a tokenizer for a manifest in `folder`."""
     address = urlsplit(tokenizer.uri)
@@ -479,6 +464,7 @@ def _inspect_models(
         allow_code=hints.allow_code,
         allow_pickle=hints.allow_pickle,
         table=tuple(hints.table.values()),
+        row_shapes=dict(hints.row_shapes),
     )
     with progress() as bar:
         task = bar.add_task("inspecting", total=len(files), detail="")

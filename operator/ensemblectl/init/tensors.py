@@ -121,7 +121,7 @@ def _max_length(sample: Sample, is_input: bool) -> int | None:
     """Return the `maxLength` of a tensor. For audio models the output length is unknown until `up` measures it."""
     if sample.samples is None:
         return sample.max_length
-    return sample.samples if is_input else None
+    return max(sample.samples, sample.max_length or 0) if is_input else None
 
 
 def _datatype_family(datatype: Datatype) -> str:

@@ -144,6 +144,7 @@ def prepare_planning(
     to_evaluate: bool = False,
     quick: bool = False,
     data: SampleFile | None = None,
+    advises: bool = True,
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
@@ -157,6 +158,7 @@ def prepare_planning(
         to_evaluate: See `load_manifest`.
         quick: Use quick profiles for members that have none. They are cached separately.
         data: The rows to profile on. Cached profiles of other rows are replaced.
+        advises: Whether to recommend `data` after profiling on synthetic rows.
 
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
@@ -174,7 +176,10 @@ def prepare_planning(
     spec = apply_length_limits(spec, digests, physical)
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
     sample = read_sample(ensemble, data) if data else None
-    profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
+    advises &= sample is None
+    profile_on = partial(
+        _profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick, advises=advises
+    )
     if spec.transforms:
         transforms = _profile_transforms(ensemble, stated, data, refresh=refresh)
         profile_on = partial(_add_transforms, profile_on, transforms)
@@ -241,6 +246,7 @@ def _profile_devices(
     *,
     refresh: bool,
     quick: bool,
+    advises: bool,
 ) -> PlanningInput:
     """Load or measure the profiles that are not stated; see `prepare_planning`."""
     spec, physical = ensemble.spec, [device for device in devices if device.kind in _PHYSICAL_KINDS]
@@ -265,7 +271,7 @@ def _profile_devices(
     measured = replace(profiler, store=quick_store).measure_all(unestimated, quick=True)
     measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
     check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
-    if unknown and sample is None:
+    if advises and unknown:
         _advise_real_rows(spec)
     profiles = estimates.merge(cached).merge(measured).merge(stated)
     return PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))

@@ -18,8 +18,10 @@ from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import count_short_queue_rows, queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.verification import VerificationState
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError
 from ensemblectl.client.server import discover_model
+from ensemblectl.data.sample import SampleFile
+from ensemblectl.host.client import RuntimeCommandError
 from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
 from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
@@ -81,13 +83,24 @@ def _pin(source: ModelSource, digest: str) -> ModelSource:
     return source.model_copy(update={"sha256": source.sha256 or digest})
 
 
+def _prepare_offline(
+    manifest: Manifest, profiles: Sequence[Path], *, quick: bool = False, data: SampleFile | None = None
+) -> PlanningInput:
+    """Profile without advice about synthetic rows, because nobody relies on this plan's predicted throughput."""
+    if data is not None:
+        # The caller reports each row that does not fit the inputs, or on which a member fails.
+        with suppress(DataError, RuntimeCommandError):
+            return prepare_planning(manifest, profiles, quick=quick, data=data)
+    return prepare_planning(manifest, profiles, quick=quick, advises=False)
+
+
 def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
     """Plan as `up` does, and again with larger batches if the rows are small and cheap.
 
     Profiles omit the time that the gateway and the combiner spend on each batch, which matters for such rows. The
     larger size needs to be profiled, so it is not tried if the user has given batch sizes or profiles.
     """
-    prepared = prepare_planning(manifest, profiles)
+    prepared = _prepare_offline(manifest, profiles)
     if measured := load_measured_plan(prepared):
         return prepared, measured.plan
     plan, spec = _solve(prepared), manifest.ensemble.spec
@@ -96,20 +109,22 @@ def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[Plannin
     if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
         return prepared, plan
     members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
-    prepared = prepare_planning(update_spec(manifest, members=members), profiles)
+    prepared = _prepare_offline(update_spec(manifest, members=members), profiles)
     return prepared, _solve(prepared)
 
 
 def plan_declared_batches(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
     """Plan with the manifest's batch sizes, so that the members' costs are those of serving."""
-    prepared = prepare_planning(manifest, profiles)
+    prepared = _prepare_offline(manifest, profiles)
     measured = load_measured_plan(prepared)
     return prepared, measured.plan if measured else _solve(prepared)
 
 
-def plan_few_rows(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+def plan_few_rows(
+    manifest: Manifest, profiles: Sequence[Path], data: SampleFile | None = None
+) -> tuple[PlanningInput, Plan]:
     """Plan with the quick profiles that `up` uses at its first start."""
-    prepared = prepare_planning(manifest, profiles, quick=True)
+    prepared = _prepare_offline(manifest, profiles, quick=True, data=data)
     plan = _solve(prepared)
     is_cheap = plan.rate >= _CHEAP_ROWS_PER_SECOND * len(plan.devices)
     is_on_cpu = all(device.kind is DeviceKind.CPU for device in plan.devices)

@@ -17,7 +17,14 @@ from ensemble_runtime.functions.layout import Column, Form, Leaf, Value
 from ensemble_runtime.functions.structures import find_form, list_leaf_paths, to_array
 from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemble_runtime.transforms.base import Array, Tensors
-from ensemblectl.saving.columns import assign_tensors, declare_columns, describe_column, find_datatype, merge_shapes
+from ensemblectl.saving.columns import (
+    assign_tensors,
+    declare_columns,
+    declare_infinity,
+    describe_column,
+    find_datatype,
+    merge_shapes,
+)
 from ensemblectl.saving.definition import Definition, Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import Flat, is_table
@@ -142,7 +149,7 @@ def declare_arguments(
             is_small = -1 not in fields["shape"] and math.prod(fields["shape"]) <= _MAX_EXAMPLE_WIDTH
             if is_small and (needs_examples or not fields["datatype"].fractions):
                 fields["examples"] = _choose_examples(arrays, fields["datatype"])
-            specs.append(TensorSpec(**fields))
+            specs.append(TensorSpec(**fields, **declare_infinity(arrays)))
     return specs
 
 

@@ -127,6 +127,12 @@ def declare_columns(columns: Sequence[Column], max_text_bytes: int) -> dict[str,
     return fields
 
 
+def declare_infinity(arrays: Iterable[np.ndarray[Any, Any]]) -> dict[str, Any]:
+    """Return the field that lets an input hold infinite values, if plain Python has run on some."""
+    has_infinity = any(values.dtype.kind == "f" and np.isinf(values).any() for values in arrays)
+    return {"allow_infinity": True} if has_infinity else {}
+
+
 def find_datatype(place: str, arrays: Sequence[np.ndarray[Any, Any]]) -> tuple[Datatype, str]:
     """Return the datatype and the dtype that hold all these arrays. An empty one may have any dtype.
 

@@ -1,4 +1,4 @@
-"""Tries records that the sample lacks: missing values, longer texts, and tensors and files of other sizes.
+"""Tries records that the sample lacks: missing and infinite values, longer texts, and tensors and files of other sizes.
 
 The sample sets types, but not limits. An axis is therefore variable if plain Python accepts another size on it. A probe
 on which plain Python fails says nothing, and is dropped.
@@ -6,8 +6,10 @@ on which plain Python fails says nothing, and is dropped.
 
 from __future__ import annotations
 
+import math
+import warnings
 import wave
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,11 +18,13 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from ensemble_runtime.functions.columns import get_null
+from ensemble_runtime.config import ColumnType
+from ensemble_runtime.functions.columns import NUMBERS_SUFFIX, get_null
 from ensemble_runtime.functions.layout import Column, Form, Leaf, Record
 from ensemble_runtime.functions.structures import to_array
 from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.transforms.base import Array
+from ensemblectl.saving.columns import identify_null
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import PlainEnsemble, Run, is_table
 from ensemblectl.saving.sample import Sample, list_free_texts
@@ -38,18 +42,22 @@ class Probes:
     """The probes that plain Python has accepted."""
 
     missing: Sequence[Run]
-    """Records with missing values and empty texts. They are verified like those of the sample."""
+    """Records with nulls, empty texts, infinities and fractions. They are verified like those of the sample."""
     resized: Sequence[Run]
     """Records of other sizes. They only show which axes vary."""
     longest_text: Run | None
     """If the functions truncate texts: the one of `resized` whose text is longer than they keep."""
 
 
-def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Path) -> Probes:
-    """Vary the first record. `folder` receives the files of other sizes."""
+def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Path, *, has_dtypes: bool) -> Probes:
+    """Vary the first record. `folder` receives the files of other sizes, and a DataFrame `has_dtypes`."""
     texts = list_free_texts(layout)
     missing = _probe_nulls(plain, sample, layout.columns)
     missing += _run_all(plain, sample, [{column.name: "" for column in texts}] if texts else [])
+    if not any(model.is_network for model in plain.definition.models):  # an export may treat infinity differently
+        missing += _probe_number(plain, sample, layout.columns, ColumnType.FLOAT, lambda _: math.inf)
+    if not has_dtypes:  # a price may be 10 in all these records, and 10.5 in the next
+        missing += _probe_number(plain, sample, layout.columns, ColumnType.INTEGER, lambda number: number + 0.5)
 
     changes: list[dict[Any, Any]] = []
     for leaf in layout.leaves:
@@ -79,6 +87,31 @@ def _probe_nulls(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]
     if runs or len(nulls) == 1:
         return runs
     return _run_all(plain, sample, [{name: null} for name, null in nulls.items()][:MAX_PROBED_COLUMNS])
+
+
+def _probe_number(
+    plain: PlainEnsemble,
+    sample: Sample,
+    columns: Sequence[Column],
+    column_type: ColumnType,
+    change: Callable[[Any], float],
+) -> list[Run]:
+    """Change the number in all columns of a type, or else in each."""
+    first = sample.records[0]
+    values = {}
+    for column in columns:
+        if column.type is column_type and column.tensor.endswith(NUMBERS_SUFFIX) and column.categories is None:
+            values[column.name] = change(0 if identify_null(first[column.name]) else first[column.name])
+    with warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
+        runs = _run_all(plain, sample, [values] if values else [])
+        if not runs and len(values) > 1:
+            runs = _run_all(plain, sample, [{name: value} for name, value in values.items()][:MAX_PROBED_COLUMNS])
+    return list(filter(_has_finite_results, runs))
+
+
+def _has_finite_results(run: Run) -> bool:
+    results = [values for result in run.results for values in result.values()]
+    return all(np.isfinite(values).all() for values in results if values.dtype.kind == "f")
 
 
 def _run_all(plain: PlainEnsemble, sample: Sample, changes: Sequence[dict[Any, Any]]) -> list[Run]:

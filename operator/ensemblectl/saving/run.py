@@ -98,7 +98,8 @@ def save(
         record = choose_nulls(plain, sample, record, warnings)
         record = _check_contract(plain, runs, record)
         try:
-            signature = derive_signature(plain, record, runs, run_probes(plain, sample, record, Path(scratch)))
+            probes = run_probes(plain, sample, record, Path(scratch), has_dtypes=hasattr(data, "dtypes"))
+            signature = derive_signature(plain, record, runs, probes)
             setup = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
             writer = _Writer(plain, signature, setup, draft, to_object_name(destination.resolve().name, "ensemble"))
             stored = writer.write_members(progress, warnings)

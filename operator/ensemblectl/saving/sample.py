@@ -24,6 +24,7 @@ from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import (
     assign_tensors,
     declare_columns,
+    declare_infinity,
     describe_column,
     find_datatype,
     identify_null,
@@ -37,6 +38,8 @@ TENSOR_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 
 _ANY_FILE = "application/octet-stream"
 _MAX_UNUSUAL_ROWS = 48
+_LONG_VALUE = 64
+"""Shorter texts and tensors are far below every limit."""
 
 _MIN_CATEGORY_COUNT = 3
 """A text that fewer records share may identify a person."""
@@ -59,7 +62,7 @@ class Sample:
         frame = self.take([0]).frame
         for name, value in changes.items():
             dtype = frame[name].dtype
-            if identify_null(value) and not can_hold_null(dtype):
+            if (identify_null(value) or isinstance(value, float)) and not can_hold_null(dtype):
                 dtype = object if dtype.kind == "b" else np.float64
             frame[name] = pandas.Series(np.fromiter([value], object)).astype(dtype)
         return Sample(frame, [self.records[0] | dict(changes)])
@@ -129,8 +132,18 @@ def _choose_rows(frame: Any, count: int) -> list[int]:
         numbers = series.to_numpy(np.float64, na_value=np.nan)
         if not np.isnan(numbers).all():
             unusual += [int(np.nanargmin(numbers)), int(np.nanargmax(numbers))]
+    # The longest text or tensor of a column sets its limit, so it comes before the others.
+    for _, series in frame.select_dtypes(["object", "string"]).items():
+        sizes = np.fromiter(map(_measure_value, series), np.int64, len(series))
+        if sizes.max() > _LONG_VALUE:
+            unusual.insert(1, int(sizes.argmax()))
     spread = np.linspace(0, len(frame) - 1, min(count, len(frame))).astype(int).tolist()
     return list(dict.fromkeys([*unusual[:_MAX_UNUSUAL_ROWS], *spread]))[:count]
+
+
+def _measure_value(value: object) -> int:
+    """Return the length of a text, or of the longest axis of a tensor."""
+    return len(value) if isinstance(value, str) else max(getattr(value, "shape", ()), default=0)
 
 
 def _find_leaf_form(value: object) -> Form | None:
@@ -192,10 +205,30 @@ def declare_record(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]:
         arrays = [to_array(record[leaf.tensor]) for sample in samples for record in sample.records]
         shape = merge_shapes(place, (values.shape for values in arrays))
         limit: dict[str, Any] = {"max_length": UNLIMITED} if -1 in shape else {}
-        specs.append(ItemSpec(name=leaf.tensor, datatype=find_datatype(place, arrays)[0], shape=shape, **limit))
+        specs.append(
+            ItemSpec(
+                name=leaf.tensor,
+                datatype=find_datatype(place, arrays)[0],
+                shape=shape,
+                **limit,
+                **declare_infinity(arrays),
+            )
+        )
     for columns in group_by_tensor(layout.columns).values():
-        specs.append(ItemSpec(**declare_columns(columns, UNLIMITED)))
+        columns = [_allow_fractions(column, samples) for column in columns]
+        floats = [column.name for column in columns if column.type is ColumnType.FLOAT]
+        arrays = [sample.frame[floats].to_numpy(np.float64, na_value=np.nan) for sample in samples if floats]
+        specs.append(ItemSpec(**declare_columns(columns, UNLIMITED), **declare_infinity(arrays)))
     return specs
+
+
+def _allow_fractions(column: Column, samples: Sequence[Sample]) -> Column:
+    """Declare an Integer column as a Float, if plain Python has run on a fraction in it."""
+    if column.type is not ColumnType.INTEGER:
+        return column
+    values = [record[column.name] for sample in samples for record in sample.records]
+    has_fractions = any(isinstance(value, float) and value % 1 > 0 for value in values)
+    return column.model_copy(update={"type": ColumnType.FLOAT}) if has_fractions else column
 
 
 def add_category_examples(spec: ItemSpec, samples: Sequence[Sample]) -> ItemSpec:

@@ -19,6 +19,7 @@ from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.client.server import ServedModel
+from ensemblectl.data.sample import SampleFile
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.host.preloading import find_libraries
@@ -70,8 +71,8 @@ def _find_device_kind(server: OfflineServer) -> DeviceKind:
     return DeviceKind.GPU if uses_gpu else DeviceKind.CPU
 
 
-def start_server(manifest: Manifest) -> closing[OfflineServer]:
-    """Start an ensemble in which every member runs on every row.
+def start_server(manifest: Manifest, data: SampleFile | None = None) -> closing[OfflineServer]:
+    """Start an ensemble in which every member runs on every row. `data` has the rows to profile on.
 
     Raises:
         EnsembleError: The manifest has simulated devices, or the ensemble does not start.
@@ -82,7 +83,7 @@ def start_server(manifest: Manifest) -> closing[OfflineServer]:
     HOSTS.expect_libraries(find_libraries(VERIFY, spec))
     # Stored samples may be out of date, and would then keep the server from starting.
     offline = to_offline_manifest(update_spec(manifest, verification=None), cascade=False)
-    return closing(OfflineServer(offline, (), make_plan=plan_few_rows))
+    return closing(OfflineServer(offline, (), make_plan=partial(plan_few_rows, data=data)))
 
 
 def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.samples import Samples
@@ -19,6 +20,7 @@ from ensemblectl.data.files import TextFormat, read_rows
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.readers.values import fill_gaps
+from ensemblectl.data.sample import SampleFile
 from ensemblectl.local.private_server import OfflineServer
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note, note_if_no_tty
@@ -91,6 +93,10 @@ class VerifyOptions:
     """Whether a reference may load the checkpoint beside an export."""
     checks_photos: bool = True
     """Whether to compare the preprocessing of photos with the defaults of their libraries."""
+    profiles_rows: bool = False
+    """Whether to profile the members on the rows, even if they have profiles of other rows."""
+    inspect_outputs: Callable[[EnsembleSpec, Arrays], None] = lambda spec, outputs: None
+    """Receives the ensemble as it ran, and the outputs of all members."""
 
 
 @dataclass(frozen=True)
@@ -155,8 +161,10 @@ def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
 
 
 def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
-    with start_server(manifest) as server:
+    data = SampleFile(options.source.path, options.source.options) if options.profiles_rows else None
+    with start_server(manifest, data) as server:
         served = serve_rows(server, options.source)
+        options.inspect_outputs(served.spec, served.outputs)
         loosest = find_loosest_tolerance(server)
         expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
         members = [*_check_members(served, options, expected), *list_shadows(manifest.ensemble.spec)]
@@ -331,6 +339,7 @@ def verify_new_manifest(
     *,
     strict: bool,
     allow_pickle: bool = False,
+    inspect_outputs: Callable[[EnsembleSpec, Arrays], None] = lambda spec, outputs: None,
 ) -> None:
     """Check the manifest that `init` has generated, and log the result.
 
@@ -342,6 +351,7 @@ def verify_new_manifest(
     try:
         source = RowSource(data, DataOptions(text_format=text_format), _count_init_rows(manifest), labels)
         options = VerifyOptions(source, expected=None, tolerance=None, write=False, allow_pickle=allow_pickle)
+        options = replace(options, profiles_rows=True, inspect_outputs=inspect_outputs)
         report = _verify(manifest, options).report
     except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
         if strict:

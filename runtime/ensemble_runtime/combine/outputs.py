@@ -30,7 +30,7 @@ from ensemble_runtime.combine.rules.base import (
 )
 from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import Combination, Link, OutputKind, Predictions, Spread, TensorSpec
-from ensemble_runtime.config.outputs import combined_spec, missing_label, source_index
+from ensemble_runtime.config.outputs import combined_spec, joins_quantiles, missing_label, source_index
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.members.labels import make_derivation, to_two_classes
 from ensemble_runtime.members.postprocess import softmax, to_unit_length
@@ -129,6 +129,8 @@ def _make_accumulator(spec: TensorSpec, own: Combination, weights: Sequence[floa
     traits = rule_traits(own.rule)
     if spec.kind in (OutputKind.VARIANCE, OutputKind.MEAN_VARIANCE) or (spec.is_derived and spec.rule is None):
         return _Deferred()
+    if joins_quantiles(spec, own):
+        return BufferedAccumulator(partial(_average_levels, _weigh_levels(spec, member_shares(weights))))
     if spec.has_sigmoid and (traits.votes or traits.needs_non_negative):  # these rules need a distribution
         on_classes = own.model_copy(update={"predictions": Predictions.PROBABILITIES})
         inner = make_accumulator(on_classes, weights, np.float64)
@@ -173,6 +175,18 @@ class _OnAxis:
         self.inner.finalise(np.moveaxis(acc, self.axis, -1), rows, arrived, moved)
 
 
+def _weigh_levels(spec: TensorSpec, shares: Shares) -> Array:
+    """Return the share of each member in each distinct level, as (members, levels)."""
+    levels = np.array(spec.quantiles)[:, np.newaxis]
+    weights: Array = (levels == np.unique(levels)) * shares[:, np.newaxis]
+    weights /= weights.sum(axis=0)
+    return weights
+
+
+def _average_levels(weights: Array, values: Array, positions: NDArray[np.intp]) -> Array:
+    return np.tensordot(values[..., 0], weights[positions], axes=(0, 0))
+
+
 def _reduce_as_two_classes(inner: Accumulator, count: int, values: Array, positions: NDArray[np.intp]) -> Array:
     members = dict(zip(positions.tolist(), to_two_classes(values), strict=True))
     result = np.empty((*values.shape[1:], 2))
@@ -186,7 +200,7 @@ def _make_step(output: int, outputs: Sequence[TensorSpec], rules: Sequence[Combi
     spec, traits = outputs[output], rule_traits(rules[output].rule)
     match spec.kind:
         case OutputKind.QUANTILES:  # monotone rearrangement (Chernozhukov, Fernandez-Val & Galichon, 2010)
-            ranks, axis = np.argsort(np.argsort(spec.quantiles or ())), spec.axis_index + 1
+            ranks, axis = _rank_levels(spec, rules[output]), spec.axis_index + 1
             return lambda batch: np.sort(batch.combined(output), axis=axis).take(ranks, axis=axis)
         case OutputKind.EMBEDDING if traits.linear:
             return lambda batch: to_unit_length(batch.combined(output))
@@ -207,6 +221,12 @@ def _make_step(output: int, outputs: Sequence[TensorSpec], rules: Sequence[Combi
             if scores is not None:
                 return partial(_clear_labels, output, scores, missing_label(spec, outputs[scores]))
     return None
+
+
+def _rank_levels(spec: TensorSpec, own: Combination) -> Array:
+    """Return the rank of each quantile of the response."""
+    levels = spec.quantiles or ()
+    return np.arange(len(set(levels))) if joins_quantiles(spec, own) else np.argsort(np.argsort(levels))
 
 
 def _link(output: int, link: Link, batch: _Batch) -> Array:

@@ -211,14 +211,14 @@ class Combination(Schema):
     def to_member_outputs(self, outputs: Sequence[TensorSpec]) -> tuple[TensorSpec, ...]:
         """Return the outputs with which members are loaded.
 
-        Members are also loaded without the combination: on a shard, and to be profiled. An embedding that this rule
+        Members are also loaded without the combination: on a shard, and to be profiled. An output that this rule
         pads therefore names the rule itself.
         """
         if not rule_traits(self.rule).pads_members:
             return tuple(outputs)
         member_outputs = []
         for spec in outputs:
-            inherits_rule = spec.kind is OutputKind.EMBEDDING and spec.rule is None
+            inherits_rule = spec.kind in (OutputKind.EMBEDDING, OutputKind.QUANTILES) and spec.rule is None
             member_outputs.append(spec.model_copy(update={"rule": self.rule}) if inherits_rule else spec)
         return tuple(member_outputs)
 

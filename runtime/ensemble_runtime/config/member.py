@@ -225,6 +225,9 @@ class TensorSpec(Schema):
         min_length=1,
         max_length=65536,
     )
+    allow_infinity: bool | None = optional(
+        "For an input, accept infinite values in its Float columns. `init` and `save` set it if every member does."
+    )
     padding_of: TensorName | None = optional(
         "For an INT32 input of shape [4], the image input whose padding it holds: left, top, right and bottom. Each "
         "member's boxes and masks are then cropped to the photo before they are combined. `Letterbox` fills it."
@@ -252,7 +255,10 @@ class TensorSpec(Schema):
     )
     spread: Spread | None = optional("For Variance and MeanVariance, the encoding of the variance. Default: Variance.")
     quantiles: tuple[Annotated[float, Field(gt=0, lt=1)], ...] | None = optional(
-        "For Quantiles, the level of each entry along `axis`.", min_length=1, max_length=1024
+        "For Quantiles, the level of each entry along `axis`. With the rule Concatenate, the one level of each member, "
+        "in their order; the entries are then the weighted means of the distinct levels, in ascending order.",
+        min_length=1,
+        max_length=1024,
     )
     link: Link | None = optional(
         "For Regression and Quantiles, a function that is applied after the combination. Exp, Expm1 and Exp10 undo "

@@ -58,6 +58,7 @@ class SampleColumn(Schema):
     name: str
     type: ColumnType
     is_empty: bool = Field(False, description="Whether all values are null, so that `type` is arbitrary.")
+    has_infinity: bool = False
     is_category: bool = Field(False, description="Whether the file stores the values as a pandas `category`.")
     values: tuple[str, ...] = Field((), description="The first rows; null is the empty string.")
     texts: tuple[str, ...] = Field((), description="The same rows as a String column or an untyped input gets them.")
@@ -105,6 +106,9 @@ class TensorSignature(Schema):
     threshold: float | None = Field(
         None, description="For a binary output, the tuned probability above which the label is the second class."
     )
+    quantiles: tuple[float, ...] = Field((), description="For an output, the levels of its quantile loss.")
+    objective: str = Field("", description="For the output of a booster, its objective in the library's spelling.")
+    accepts_infinity: bool = Field(False, description="For a table, whether infinite values get finite predictions.")
 
     @property
     def fixed_batch(self) -> int | None:
@@ -267,6 +271,9 @@ class DescriptionRequest(Schema):
     digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
     resolved: dict[str, ResolvedModel] = Field({}, description="The facts that sources declare, by file.")
     table: tuple[SampleColumn, ...] = Field((), description="The user's rows, on which the models are run.")
+    row_shapes: dict[str, tuple[int, ...]] = Field(
+        {}, description="If the user's rows are tensors, the shape of the largest row of each array, by its name."
+    )
     allow_code: bool = Field(False, description="Run files that are programs, instead of rejecting them.")
     tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, and read its settings.")
     shapes: dict[str, tuple[int, ...]] = Field(

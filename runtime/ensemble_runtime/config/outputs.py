@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
-from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
+from ensemble_runtime.config.base import Datatype, OutputKind, Predictions, Rule
 from ensemble_runtime.config.combination import Combination, FieldError, check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.member import CLASSIFYING_KINDS, Detection, Member, TensorSpec
 from ensemble_runtime.config.rules import TRANSFORM_RULE, builtin_rules, is_installed, rule_traits
@@ -75,7 +75,14 @@ def compared_output(outputs: Sequence[TensorSpec]) -> int | None:
 def combined_spec(spec: TensorSpec, combination: Combination, members: int) -> TensorSpec:
     """Return an output as it appears in the response. Its shape differs from a member's if the rule declares one."""
     shape_of = rule_traits(combination.of(spec).rule).output_shape
+    if joins_quantiles(spec, combination):
+        return spec.model_copy(update={"quantiles": tuple(sorted(set(spec.quantiles or ())))})
     return spec if shape_of is None else spec.model_copy(update={"shape": shape_of(spec, members)})
+
+
+def joins_quantiles(spec: TensorSpec, combination: Combination) -> bool:
+    """Return whether each member predicts one quantile, whose levels `quantiles` lists in the members' order."""
+    return spec.kind is _Kind.QUANTILES and (spec.rule or combination.rule) == Rule.CONCATENATE
 
 
 def is_plain_mean(spec: TensorSpec, own: Combination) -> bool:
@@ -135,8 +142,9 @@ def check_ensemble(ensemble: Declarations, *, evaluated: bool = True, is_shard: 
 
 def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
     """Yield the errors in the outputs' kinds, and in the members' settings that depend on inputs and outputs."""
+    checks = _check_fields, _check_shape, _check_quantiles, _check_calibration, _check_source, _check_link, _check_rule
     for i, spec in enumerate(ensemble.outputs):
-        for check in (_check_fields, _check_shape, _check_calibration, _check_source, _check_link, _check_rule):
+        for check in checks:
             if errors := list(check(spec, ensemble)):
                 yield from ((("outputs", i, field), message) for field, message in errors)
                 break  # later checks rely on the earlier ones
@@ -151,8 +159,7 @@ def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
 def _check_fields(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]:
     if spec.columns is not None:
         yield "columns", "only inputs have columns; an output names its entries in `classes`"
-    if spec.column_types is not None:
-        yield "columnTypes", "only inputs have columns; remove it"
+    yield from _check_input_fields(spec)
     for field, kinds in _KINDS_OF_FIELD.items():
         if getattr(spec, field) is not None and spec.kind not in kinds:
             yield field, f"requires `kind` {' or '.join(kinds)}, got {spec.kind or 'none'}; set it or remove this field"
@@ -173,6 +180,13 @@ def _check_fields(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]
         yield "datatype", f"got {spec.datatype}, expected a floating-point type for kind {spec.kind}"
 
 
+def _check_input_fields(spec: TensorSpec) -> Iterator[tuple[str, str]]:
+    if spec.column_types is not None:
+        yield "columnTypes", "only inputs have columns; remove it"
+    if spec.allow_infinity is not None:
+        yield "allowInfinity", "only inputs have this field; remove it"
+
+
 def _check_shape(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]:
     shape, kind = list(spec.shape), spec.kind
     if spec.axis is not None and not -len(shape) <= spec.axis < len(shape):
@@ -188,15 +202,31 @@ def _check_shape(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]
         expected = "a fixed number of classes on the class axis; check `axis`"
     elif kind is _Kind.MEAN_VARIANCE and size != 2:
         expected = "2 entries on `axis`: the mean and the variance"
-    elif spec.quantiles is not None and size != len(spec.quantiles):
-        expected = f"{len(spec.quantiles)} entries on `axis`, one for each of `quantiles`"
     elif kind is _Kind.DETECTION and not (spec.fixed and shape[1:] == [BOX_COLUMNS]):
         expected = f"[N, {BOX_COLUMNS}], where N is the maximum number of boxes in the response, e.g. 300"
     elif kind is _Kind.EMBEDDING and size < 2:
         expected = "a fixed last dimension of 2 or more"
     if expected:
         yield "shape", f"got {shape} for kind {kind}, expected {expected}"
-    if spec.quantiles is not None and len(set(spec.quantiles)) < len(spec.quantiles):
+
+
+def _check_quantiles(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:
+    if spec.quantiles is None:
+        return
+    count = len(spec.quantiles)
+    size = spec.shape[spec.axis_index] if spec.shape else 0
+    if joins_quantiles(spec, ensemble.combination):
+        members = sum(not member.shadow for member in ensemble.members)
+        distinct = len(set(spec.quantiles))
+        if count != members:
+            yield "quantiles", f"got {count} levels, expected one for each of the {members} members, in their order"
+        elif size != distinct or spec.axis_index != len(spec.shape) - 1:
+            yield "shape", f"got {list(spec.shape)}, expected {distinct} on the last axis, one for each distinct level"
+        return
+    if size != count:
+        expected = f"{count} entries on `axis`, one for each of `quantiles`"
+        yield "shape", f"got {list(spec.shape)} for kind {spec.kind}, expected {expected}"
+    if len(set(spec.quantiles)) < count:
         yield "quantiles", f"got {list(spec.quantiles)}, expected distinct levels"
 
 
@@ -267,6 +297,8 @@ def _check_rule(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str,
 def _supports(rule: str, spec: TensorSpec) -> bool:
     """Return whether a rule is meaningful for the kind of an output."""
     traits, kind = rule_traits(rule), spec.kind
+    if rule == Rule.CONCATENATE and kind is _Kind.QUANTILES:
+        return True
     if traits.kind is not None or kind is None:
         return traits.kind in (None, kind)
     if spec.labels or kind is _Kind.UNCERTAINTY:

@@ -20,7 +20,8 @@ NUMBERS_SUFFIX = "numbers"
 
 _PARSERS: dict[ColumnType, Callable[[Any], Any]] = {
     ColumnType.FLOAT: float,
-    ColumnType.INTEGER: int,
+    # A column that had only integers in the sample may be declared as a Float.
+    ColumnType.INTEGER: lambda value: value if isinstance(value, float) and not value.is_integer() else int(value),
     ColumnType.BOOLEAN: bool,
     ColumnType.TEXT: str,
     ColumnType.DATE: date.fromisoformat,

@@ -13,7 +13,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length, random_rows, try_predict
 from ensemble_runtime.backends.wrappers import PostprocessedModel
-from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.outputs import source_index
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ModelInvalidError
@@ -92,7 +92,7 @@ def add_postprocessing(
         if spec.kind is not None:
             if spec.has_probabilities and sample is not None and is_checked:
                 _check_probabilities(spec, member, sample, are_logits=declared is Predictions.LOGITS)
-            steps.append(list(_steps_of_kind(spec, member, predictions, sample)))
+            steps.append([*_steps_of_kind(spec, member, predictions, sample), *_repetition(spec)])
             continue
         steps.append([])
         if spec.scores and predictions is not None and not (has_kinds and predictions is Predictions.VALUES):
@@ -175,6 +175,13 @@ def _padding(spec: TensorSpec) -> list[_Step]:
     if spec.rule is None or not rule_traits(spec.rule).pads_members:
         return []
     return [lambda x: np.pad(x, [*[(0, 0)] * (x.ndim - 1), (0, max(0, spec.shape[-1] - x.shape[-1]))])]
+
+
+def _repetition(spec: TensorSpec) -> list[_Step]:
+    """Return the step that fills all levels with a member's only quantile, since members have the output's shape."""
+    if spec.kind is not OutputKind.QUANTILES or spec.rule != Rule.CONCATENATE:
+        return []
+    return [lambda x: np.repeat(x.reshape(len(x), *spec.shape[:-1], 1), spec.shape[-1], axis=-1)]
 
 
 def _to_binary(spec: TensorSpec, are_logits: bool, is_reversed: bool, values: Array) -> Array:

@@ -72,7 +72,15 @@ class _UnfitValueError(ValueError):
     """A value has the right type, but cannot be held. The message says what is expected."""
 
 
-def convert_column(name: str, values: Array, column_type: str, datatype: str, max_bytes: int | None = None) -> Array:
+def convert_column(
+    name: str,
+    values: Array,
+    column_type: str,
+    datatype: str,
+    max_bytes: int | None = None,
+    *,
+    allow_infinity: bool | None = False,
+) -> Array:
     """Convert a column to the elements of an input.
 
     Args:
@@ -81,6 +89,7 @@ def convert_column(name: str, values: Array, column_type: str, datatype: str, ma
         column_type: A `ColumnType`.
         datatype: The `Datatype` of the input.
         max_bytes: The size limit of a BYTES element, if it is known.
+        allow_infinity: Whether a Float column of a numeric input may hold infinite values.
 
     Returns:
         The same shape: strings as objects for BYTES, float64 for a float datatype, and otherwise the datatype itself.
@@ -89,8 +98,10 @@ def convert_column(name: str, values: Array, column_type: str, datatype: str, ma
         ColumnValueError: A value has another type, or the datatype cannot hold it.
     """
     column = _Column(name, values, column_type)
-    converted = column.to_texts(max_bytes) if datatype == "BYTES" else column.to_numbers(datatype)
-    return converted.reshape(values.shape)
+    if datatype == "BYTES":
+        return column.to_texts(max_bytes).reshape(values.shape)
+    can_be_infinite = bool(allow_infinity) and column_type == "Float" and datatype in _MAX_FLOAT
+    return column.to_numbers(datatype, can_be_infinite).reshape(values.shape)
 
 
 def spell_value(value: object, column_type: str) -> str:
@@ -160,7 +171,7 @@ class _Column:
         except (ValueError, OverflowError):
             raise self._make_error(position, _EXPECTED[self._type]) from None
 
-    def to_numbers(self, datatype: str) -> Array:
+    def to_numbers(self, datatype: str, can_be_infinite: bool) -> Array:
         """Return the values as numbers that `datatype` holds."""
         is_numeric = self._values.dtype.kind in "biuf"
         numbers = np.asarray(self._values) if is_numeric else self._collect_numbers()
@@ -168,7 +179,9 @@ class _Column:
         if np.ma.is_masked(self._values):
             floats[np.ma.getmaskarray(self._values)] = np.nan
         is_null = np.isnan(floats)
-        self._reject(np.isinf(floats), "a finite number")
+        is_infinite = np.isinf(floats)
+        if not can_be_infinite:
+            self._reject(is_infinite, "a finite number")
         if self._type == "Boolean":
             self._reject(~is_null & (floats != 0) & (floats != 1), _EXPECTED["Boolean"])
         if self._type == "Integer" or datatype not in _MAX_FLOAT:
@@ -176,7 +189,7 @@ class _Column:
         if datatype not in _MAX_FLOAT:
             self._reject(is_null, f"a value, because {datatype} has no null; declare the input as FP64")
             return self._cast_to_integers(numbers, datatype)
-        self._reject(np.abs(floats) > _MAX_FLOAT[datatype], f"a value that {datatype} can represent")
+        self._reject(~is_infinite & (np.abs(floats) > _MAX_FLOAT[datatype]), f"a value that {datatype} can represent")
         if self._type in ("Integer", "Category"):
             limit = INTEGER_LIMITS[datatype]
             remedy = "a BYTES input" if datatype == "FP64" else "an FP64 input"
@@ -240,7 +253,9 @@ def _to_number(value: object) -> int | float | None:
         return None
     if isinstance(value, int | np.integer | np.bool_):
         integer = int(value)
-        return integer if integer.bit_length() < np.finfo(np.float64).maxexp else math.inf
+        if integer.bit_length() < np.finfo(np.float64).maxexp:
+            return integer
+        return math.inf if integer > 0 else -math.inf
     if isinstance(value, Decimal) and value.is_finite() and value == value.to_integral_value():
         return _to_number(int(value))
     return float(value) if isinstance(value, float | np.floating | Decimal) else None

@@ -55,6 +55,10 @@ class TableInput(Protocol):
     def max_bytes(self) -> int | None:
         """The size limit of a text element, if it is declared."""
 
+    @property
+    def allow_infinity(self) -> bool | None:
+        """Whether floats may be infinite."""
+
 
 def takes_files(tensor: TableInput) -> bool:
     """Return whether an input accepts files. Only the input of a transform has media types."""
@@ -352,7 +356,9 @@ def convert_typed_column(tensor: TableInput, position: int, values: Array) -> Ar
     names = tensor.columns or ()
     types = tensor.column_types or ()
     column = position % len(types)
-    return convert_column(names[column], values, types[column], tensor.datatype, tensor.max_bytes)
+    return convert_column(
+        names[column], values, types[column], tensor.datatype, tensor.max_bytes, allow_infinity=tensor.allow_infinity
+    )
 
 
 def _convert_column(tensor: TableInput, name: str, column: Array) -> Array:
@@ -371,7 +377,7 @@ def _convert_column(tensor: TableInput, name: str, column: Array) -> Array:
         raise DataError(f"data: column '{name}': got '{str(column[row])[:40]}' in row {row}, expected a number")
     if column.dtype.kind != "f":
         return column
-    if np.isinf(column).any():
+    if not tensor.allow_infinity and np.isinf(column).any():
         raise DataError(
             f"data: column '{name}' is infinite in row {np.isinf(column).argmax()}; expected a finite number"
         )

@@ -148,10 +148,11 @@ def test_imputer_before_catboost_gets_the_nulls():
     assert_served(init_pickle(model), frame, predict(model, frame))
 
 
-def test_plain_numbers_stay_in_one_fp32_input_of_floats(tmp_path):
+def test_plain_numbers_stay_in_one_fp32_input(tmp_path):
     served = init_table(save(fit_booster("XGBoost", FRAME[["debt", "rooms", "owner"]]), tmp_path), "--data", "rows.csv")
     (numbers,) = served.spec.inputs
-    assert (numbers.datatype, set(served.types.values()), numbers.examples) == (Datatype.FP32, {"Float"}, ())
+    assert (numbers.datatype, numbers.examples) == (Datatype.FP32, ())
+    assert served.types == {"debt": "Float", "rooms": "Float", "owner": "Boolean"}
 
 
 def test_opt_in_ends_with_its_request():

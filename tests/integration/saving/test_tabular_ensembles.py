@@ -17,7 +17,8 @@ from xgboost import DMatrix, XGBClassifier, train
 
 import ensemblectl
 from ensemblectl import Ensemble
-from support.saving import assert_same_results, make_customers, read_spec
+from ensemblectl.saving.sample import read_sample
+from support.saving import assert_same_results, assert_serves, make_customers, read_spec
 
 PLANS = pd.CategoricalDtype(["basic", "plus", "premium"])
 
@@ -166,3 +167,25 @@ def test_built_in_rule_with_weights_keeps_the_classes_and_the_members_outputs(tm
         served = ensemble.predict(unseen, members=True)
     assert_same_results(served, (linear.predict_proba(fill(unseen)) + 3 * trees.predict_proba(unseen)) / 4)
     np.testing.assert_allclose(served["prediction@trees"], trees.predict_proba(unseen), atol=1e-6)
+
+
+def test_records_of_the_sample_do_not_rule_out_fractions_or_infinity(tmp_path):
+    random = np.random.default_rng(0)
+    table = pd.DataFrame({"price": random.uniform(0, 4, 300), "ratio": random.choice([0.5, 2, np.inf], 300)})
+    model = LGBMRegressor(n_estimators=10, verbose=-1).fit(table, table.price + np.isinf(table.ratio))
+
+    def select(record):
+        return np.array([[record["price"], record["ratio"]]])
+
+    sample = [{"price": price, "ratio": 0.5} for price in (1, 2, 3)]
+    report = ensemblectl.save(tmp_path / "prices", {"trees": (model.booster_, select)}, data=sample)
+
+    assert report.formats == {"trees": "LightGBM"}
+    later = [{"price": 1.9, "ratio": np.inf}, {"price": 3, "ratio": 2.0}]
+    assert_serves(report.manifest, later, lambda record: model.booster_.predict(select(record))[0])
+
+
+def test_sample_includes_the_longest_tensor_of_a_large_table():
+    records = [{"x": np.zeros(5000 if row == 7 else 10)} for row in range(100)]
+    sample, _ = read_sample(records, max_records=4)
+    assert max(len(record["x"]) for record in sample.records) == 5000

@@ -21,7 +21,7 @@ from ensemblectl.data.files import TextFormat
 from ensemblectl.describe.models import describe
 from ensemblectl.init.discovery import find_model_files
 from ensemblectl.init.evidence import Hints, require_runnable
-from ensemblectl.init.generate import read_sample_table
+from ensemblectl.init.inputs.sample_file import add_sample
 from ensemblectl.init.signature import infer_signature
 from support.fixed_profiles import add_fixed_profiles
 from support.testbed.processes import free_ports, wait_for
@@ -123,6 +123,6 @@ def test_categorical_column_is_numeric_only_if_a_member_needs_that(tmp_path: Pat
     with pytest.raises(ModelInvalidError, match="takes the column 'city' as text"):
         infer_signature([on_text, on_codes])
     TABLE.to_csv("rows.csv", index=False)
-    sample = read_sample_table(Path("rows.csv"), TextFormat(), None)
+    sample = add_sample(Hints(), Path("rows.csv"), TextFormat(), None).table
     with pytest.raises(ModelInvalidError, match="takes the column 'city' as text"):
         infer_signature([catboost, on_codes], Hints(table=sample))

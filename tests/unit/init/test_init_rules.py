@@ -32,14 +32,17 @@ def output(name: str, *shape: int, **fields: Any) -> SampleOutput:
     return SampleOutput(name=name, shape=(-1, *shape), **(defaults | fields))
 
 
-def model(*outputs: SampleOutput, task: str | None = None) -> InspectedModel:
+def model(
+    *outputs: SampleOutput, task: str | None = None, declared: tuple[TensorSignature, ...] | None = None
+) -> InspectedModel:
     signature = Signature(
         format=ModelFormat.ONNX,
         inputs=(TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, 3, 8, 8)),),
+        outputs=declared,
     )
     sample = Sample(inputs=((-1, 3, 8, 8),), outputs=outputs)
-    declared = DeclaredTask(task=task, source=f"task is {task}") if task else None
-    return InspectedModel(file="m.onnx", signature=signature, sample=sample, task=declared)
+    declared_task = DeclaredTask(task=task, source=f"task is {task}") if task else None
+    return InspectedModel(file="m.onnx", signature=signature, sample=sample, task=declared_task)
 
 
 def find_deciding_rule(rules: Sequence[Callable[[Any], Any]], evidence: object) -> Callable[[Any], Any]:
@@ -49,6 +52,7 @@ def find_deciding_rule(rules: Sequence[Callable[[Any], Any]], evidence: object) 
 PROBABILITIES = output("y", 3, distributions=True, **UNIT_RANGE)
 SIGMOIDS = output("y", 3, operator="Sigmoid", **UNIT_RANGE)
 STD = output("std", **UNIT_RANGE)
+TWO_QUANTILES = model(output("y", 2), task="regression", declared=(TensorSignature(quantiles=(0.1, 0.9)),))
 
 # The model, whose last output is decided on; the options; the expected kind; whether that is a guess.
 KIND_CASES: dict[Callable[..., Any], tuple[InspectedModel, Hints, str, bool]] = {
@@ -57,6 +61,7 @@ KIND_CASES: dict[Callable[..., Any], tuple[InspectedModel, Hints, str, bool]] = 
     kinds.match_mean: (model(STD, output("price")), Hints(), "Regression", True),
     kinds.use_shared_option: (model(SIGMOIDS, task="multiclass"), Hints(tasks={"": "regression"}), "Regression", False),
     kinds.match_labels: (model(output("y", operator="ArgMax", **INTEGERS)), Hints(), "Label", False),
+    kinds.use_objectives: (TWO_QUANTILES, Hints(), "Quantiles", False),
     kinds.use_metadata: (model(SIGMOIDS, task="regression"), Hints(), "Regression", False),
     kinds.use_last_operator: (model(SIGMOIDS.model_copy(update={"unit_norm": True})), Hints(), "MultiLabel", False),
     kinds.use_sample_values: (model(PROBABILITIES), Hints(), "MultiClass", False),

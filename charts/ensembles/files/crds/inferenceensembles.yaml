@@ -744,6 +744,10 @@ spec:
                       maxProperties: 65536
                       minProperties: 1
                       type: object
+                    allowInfinity:
+                      description: For an input, accept infinite values in its Float columns. `init` and `save` set it if
+                        every member does.
+                      type: boolean
                     paddingOf:
                       description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
                         and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.
@@ -806,7 +810,9 @@ spec:
                       - LogStdDev
                       type: string
                     quantiles:
-                      description: For Quantiles, the level of each entry along `axis`.
+                      description: For Quantiles, the level of each entry along `axis`. With the rule Concatenate, the one
+                        level of each member, in their order; the entries are then the weighted means of the distinct levels,
+                        in ascending order.
                       maxItems: 1024
                       minItems: 1
                       type: array
@@ -1047,6 +1053,10 @@ spec:
                       maxProperties: 65536
                       minProperties: 1
                       type: object
+                    allowInfinity:
+                      description: For an input, accept infinite values in its Float columns. `init` and `save` set it if
+                        every member does.
+                      type: boolean
                     paddingOf:
                       description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
                         and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.
@@ -1109,7 +1119,9 @@ spec:
                       - LogStdDev
                       type: string
                     quantiles:
-                      description: For Quantiles, the level of each entry along `axis`.
+                      description: For Quantiles, the level of each entry along `axis`. With the rule Concatenate, the one
+                        level of each member, in their order; the entries are then the weighted means of the distinct levels,
+                        in ascending order.
                       maxItems: 1024
                       minItems: 1
                       type: array

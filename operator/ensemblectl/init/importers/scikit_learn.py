@@ -43,7 +43,7 @@ def import_members(request: ImportRequest) -> ImportedMembers:
         request.decisions.add(f"{request.path}: served as one member, because {ensemble.obstacle}")
         return ImportedMembers([request.path])
 
-    hints = request.hints
+    hints = replace(request.hints, has_saved_rule=ensemble.has_rule)
     if ensemble.classes and not hints.classes:
         hints = replace(hints, classes={"": ensemble.classes})
     if not ensemble.is_stacked:

@@ -37,7 +37,7 @@ def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
         _require_shared_vocabulary(models)
     models = [as_table_model(model) if _needs_table(model, models, hints) else model for model in models]
     if all(len(model.inputs) == 1 and count_columns(model) > 0 for model in models):
-        return _infer_table(models, hints, decisions)
+        return _allow_infinity(_infer_table(models, hints, decisions), models, hints, decisions)
     has_column_inputs = all(map(_has_column_inputs, models))
     if hints.columns or (hints.table and not has_column_inputs):
         option = "--columns" if hints.columns else "--data"
@@ -161,6 +161,28 @@ def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
     table = build_table_inputs(models, names, hints, decisions)
     _report_subsets(models, table.columns, decisions)
     return table
+
+
+def _allow_infinity(
+    table: InferredInputs, models: Sequence[InspectedModel], hints: Hints, decisions: Decisions
+) -> InferredInputs:
+    """Let the input with the floats accept infinite values, if every model that reads it does."""
+    infinite = [name for name, data in hints.table.items() if data.has_infinity]
+    rejecting = []
+    for model, names in zip(models, table.columns, strict=True):
+        reads_other_columns = bool(infinite and names) and not find_columns(infinite, names)
+        if not model.inputs[0].accepts_infinity and not reads_other_columns:
+            rejecting.append(model.file)
+    if rejecting and infinite:
+        decisions.add(
+            f"rows with an infinite {format_names(infinite)} are rejected, because {format_names(rejecting)} cannot "
+            "predict from them"
+        )
+    tensors = []
+    for tensor in table.tensors:
+        is_allowed = tensor.datatype.fractions and not rejecting
+        tensors.append(with_fields(tensor, allowInfinity=is_allowed or None))
+    return replace(table, tensors=tuple(tensors))
 
 
 def _number_columns(models: Sequence[InspectedModel], decisions: Decisions) -> ColumnNames | None:

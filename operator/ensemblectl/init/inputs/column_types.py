@@ -30,6 +30,8 @@ _PRECEDENCE = (
 )
 """If the models need different types of text or of numbers, the first of these serves the others too."""
 _ROWS = 3
+_SAMPLE_HEADROOM = 4
+"""Unless the models list a column's values, its longest is taken to be this multiple of the longest in `--data`."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +60,7 @@ class TypedColumn:
     needs_float64: bool = False
     is_free_text: bool = False
     longest: int = 0
-    """The size in bytes of the longest known value."""
+    """The size in bytes of the longest value that is expected."""
     examples: Names = ()
     """Empty if any value of the type is valid."""
     is_from_sample: bool = False
@@ -207,7 +209,8 @@ def decide_column(name: str, uses: Sequence[ColumnUse], data: SampleColumn | Non
     deciding = certain if any(use.column.use is not FeatureUse.HASHED for use in certain) else readers
     _require_compatible(name, deciding, data, decisions)
     column = _decide_type(name, deciding, data)
-    column = _widen_type(_decide_encoding(column, uses, data), readers, data)
+    column = _widen_type(_decide_encoding(column, uses, data), readers)
+    column = _accept_numbers_as_categories(column, readers, data)
     is_guess = any(use.column.is_guess for use in deciding)
     takes_text = any(use.column.is_text for use in deciding)
     examples = _choose_examples([use.column for use in readers if use.column.is_text == takes_text])
@@ -282,12 +285,19 @@ def _take_sample_type(name: str, uses: Sequence[ColumnUse], data: SampleColumn |
     return TypedColumn(name, data.type, data.type.needs_text)
 
 
-def _widen_type(column: TypedColumn, uses: Sequence[ColumnUse], data: SampleColumn | None) -> TypedColumn:
-    """Accept all that the models take: fractions and times of day that the sample lacks, and numbers as categories."""
+def _accept_numbers_as_categories(
+    column: TypedColumn, uses: Sequence[ColumnUse], data: SampleColumn | None
+) -> TypedColumn:
+    """Let clients send the numbers of `--data`, which training has converted to strings."""
     is_looked_up = all(use.column.use in (FeatureUse.CODE, FeatureUse.HASHED) for use in uses)
     has_numbers = data is not None and data.is_numeric and not data.is_empty
-    if column.type is ColumnType.STRING and is_looked_up and has_numbers:  # training converted them to strings
+    if column.type is ColumnType.STRING and is_looked_up and has_numbers:
         return replace(column, type=ColumnType.CATEGORY)
+    return column
+
+
+def _widen_type(column: TypedColumn, uses: Sequence[ColumnUse]) -> TypedColumn:
+    """Accept the fractions and the times of day that the models take, even if the sample has none."""
     takes_any_number = all(use.takes_numbers and use.column.type is None for use in uses)
     if takes_any_number and not column.is_text and column.type is not ColumnType.BOOLEAN:
         return replace(column, type=ColumnType.FLOAT)
@@ -303,8 +313,9 @@ def _decide_encoding(column: TypedColumn, uses: Sequence[ColumnUse], data: Sampl
     known = [value for use in uses for value in (*use.column.categories, *use.column.examples)]
     if column.is_text:
         longest = max((len(value.encode()) for value in known), default=0)
+        is_open = any(use.column.use is not FeatureUse.UNUSED and not use.column.categories for use in uses)
         if data is not None and not data.is_numeric:
-            longest = max(longest, data.largest)
+            longest = max(longest, data.largest * (_SAMPLE_HEADROOM if is_open else 1))
         is_free_text = any(use.column.use is FeatureUse.TEXT or use.column.is_free_text for use in uses)
         return replace(column, longest=longest, is_free_text=is_free_text)
     if column.type not in (ColumnType.INTEGER, ColumnType.CATEGORY):

@@ -51,7 +51,8 @@ def _summarize_rows(column: SampleColumn, values: NDArray[Any]) -> SampleColumn:
         may_be_category = column.is_category or len(numbers) <= _MAX_CATEGORIES
         has_categories = may_be_category and column.type is not ColumnType.BOOLEAN
         distinct = frozenset(map(str, numbers) if has_categories else ())
-        column = column.model_copy(update={"distinct": distinct, "is_empty": not numbers})
+        has_infinity = not numbers.isdisjoint((np.inf, -np.inf))
+        column = column.model_copy(update={"distinct": distinct, "is_empty": not numbers, "has_infinity": has_infinity})
     if column.type is ColumnType.INTEGER:
         largest = max((abs(value) for value in values.tolist() if isinstance(value, int)), default=0)
         return column.model_copy(update={"largest": largest})

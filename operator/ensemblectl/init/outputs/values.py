@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ensemble_runtime.config.base import OutputKind, Spread
+from ensemble_runtime.config.base import OutputKind, Rule, Spread
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
@@ -15,6 +15,7 @@ from ensemblectl.init.outputs.class_order import align_output_classes
 from ensemblectl.init.outputs.classes import NO_CLASSES
 from ensemblectl.init.outputs.records import BuiltOutput
 from ensemblectl.init.outputs.report import declare_kind
+from ensemblectl.init.rules.objectives import has_levels_by_member
 from ensemblectl.init.samples import MatchedOutput, row_shape
 from ensemblectl.init.tasks import Task, format_levels
 from ensemblectl.init.tensors import merge_tensors, sanitize_name, with_fields
@@ -37,7 +38,13 @@ def build_values(
         targets = align_output_classes(output.name, declared, counts, earlier, evidence, decisions)
     if task.kind is OutputKind.QUANTILES and task.quantiles is None and tensor.shape:
         task = _guess_levels(task, tensor.shape)
-    tensor = declare_kind(tensor, task, _describe_combination(output.name, task), decisions)
+    detail = _describe_combination(output.name, task)
+    if has_levels_by_member(task, output):
+        _require_mean(evidence.hints.rule)
+        shape = (*tensor.shape[:-1], len(set(task.quantiles or ())))
+        tensor = replace(tensor, shape=shape, rule=Rule.CONCATENATE.value)
+        detail += " in the order of the members; only those of one level are averaged"
+    tensor = declare_kind(tensor, task, detail, decisions)
     tensor = with_fields(
         replace(tensor, classes=targets.names),
         of=sanitize_name(task.mean) if task.mean else None,
@@ -46,6 +53,13 @@ def build_values(
         quantiles=task.quantiles,
     )
     return BuiltOutput(tensor, output, member_classes=targets.by_member)
+
+
+def _require_mean(rule: str) -> None:
+    if rule != Rule.CONCATENATE and not rule_traits(rule).linear:
+        raise ManifestError(
+            f"--rule: {rule} cannot combine models of different quantiles; remove it, or pass --task regression"
+        )
 
 
 def _pad_embeddings(samples: Sequence[TensorSignature], task: Task, rule: str | None) -> Sequence[TensorSignature]:

@@ -17,6 +17,7 @@ from ensemblectl.init.evidence import Evidence, Hints, InspectedModel, require_e
 from ensemblectl.init.names import find_spread, is_mean_name, is_score_name, is_value_name
 from ensemblectl.init.rules import apply_rules
 from ensemblectl.init.rules.metadata import read_declared_task
+from ensemblectl.init.rules.objectives import complete_levels, decide_by_objectives
 from ensemblectl.init.rules.variances import decide_variance, split_mean_variance_option
 from ensemblectl.init.samples import (
     MAX_LOGIT,
@@ -59,7 +60,7 @@ def decide_tasks(outputs: Sequence[MatchedOutput], evidence: Evidence) -> list[T
     for output in outputs:
         task = apply_rules(KIND_RULES, OutputEvidence(output, outputs, options, evidence.hints))
         assert task is not None, "the last rule always decides"
-        tasks.append(task)
+        tasks.append(complete_levels(task, output))
     return tasks
 
 
@@ -98,6 +99,11 @@ def match_labels(evidence: OutputEvidence) -> Task | None:
         if not is_label(sample) and not is_float_label:
             return None
     return Task(OutputKind.LABEL, "the models return no scores for them")
+
+
+def use_objectives(evidence: OutputEvidence) -> Task | None:
+    """The objectives of training show quantiles, and models that predict different things."""
+    return None if evidence.hints.has_saved_rule else decide_by_objectives(evidence.output)
 
 
 def use_metadata(evidence: OutputEvidence) -> Task | None:
@@ -296,6 +302,7 @@ KIND_RULES: Sequence[Callable[[OutputEvidence], Task | None]] = (
     use_shared_option,
     # What the models show, from the strongest evidence to the weakest.
     match_labels,
+    use_objectives,
     use_metadata,
     use_last_operator,
     use_sample_values,

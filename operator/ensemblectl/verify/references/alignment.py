@@ -12,6 +12,7 @@ import numpy as np
 
 from ensemble_runtime.compare.differences import BoxPair, ValuePair, add_negative_class
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.config.outputs import joins_quantiles
 from ensemble_runtime.vision.boxes import CLASS
 from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, Outputs, ReferenceFailedError
 from ensemblectl.verify.references.libraries.photos import BOXES
@@ -48,6 +49,8 @@ class Alignment:
         elif spec.kind is OutputKind.EMBEDDING:
             expected = expected / np.maximum(np.linalg.norm(expected, axis=-1, keepdims=True), 1e-30)
             served = served[..., : expected.shape[-1]]  # narrower members are padded with zeros
+        elif joins_quantiles(spec, self.combination):
+            served = served[..., :1]  # the member's only quantile is repeated for all levels
         elif spec.classes and not spec.labels:
             expected = self._order_classes(spec, expected, spec.axis_index + 1)
         return ValuePair(_reshape(spec, expected, served), served)

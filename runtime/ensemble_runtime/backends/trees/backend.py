@@ -24,7 +24,7 @@ from ensemble_runtime.backends.tables import SAMPLE_TABLE
 from ensemble_runtime.backends.trees.features import is_exact_in_float32
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.backends.trees.modules import import_from
-from ensemble_runtime.backends.trees.probing import describe_columns, probe_columns, run_columns
+from ensemble_runtime.backends.trees.probing import accepts_infinity, describe_columns, probe_columns, run_columns
 from ensemble_runtime.config import ColumnType, Datatype, Device, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.formats import has_magic, list_format_modules
 from ensemble_runtime.config.model_description import (
@@ -100,6 +100,7 @@ class TabularBackend(ModelBackend):
             features=tuple(columns),
             takes_frame=estimator.takes_frame,
             takes_any_columns=not estimator.features,
+            accepts_infinity=accepts_infinity(estimator, columns, sample),
         )
         width = run_columns(estimator, columns, np.ones((1, len(columns)))).shape[1]
         output = TensorSignature(
@@ -108,6 +109,8 @@ class TabularBackend(ModelBackend):
             shape=(-1, width),
             classes=tuple(map(format_class, estimator.classes)) if len(estimator.classes) == width else (),
             threshold=estimator.threshold,
+            quantiles=estimator.quantiles if len(estimator.quantiles) == width else (),
+            objective=estimator.objective,
         )
         return Signature(
             format=self.name,
@@ -250,6 +253,12 @@ def classify_objective(*, is_classifier: bool, has_independent_labels: bool) -> 
     if has_independent_labels:
         return LastOperator.SIGMOID
     return LastOperator.CLASSIFIER if is_classifier else LastOperator.REGRESSOR
+
+
+def parse_levels(text: str) -> tuple[float, ...]:
+    """Parse the levels of a quantile loss, such as `[0.1,0.9]`, to the six digits that LightGBM stores."""
+    levels = tuple(float(f"{float(level):.6g}") for level in text.strip("[]() ").split(",") if level.strip())
+    return levels if all(0 < level < 1 for level in levels) else ()
 
 
 def format_class(label: object) -> str:

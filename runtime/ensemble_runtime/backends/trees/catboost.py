@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective, parse_levels
 from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator
@@ -63,6 +63,7 @@ def wrap_model(model: Any, threads: int) -> Estimator:
         raise ModelInvalidError("has embedding features, which are not supported; train with one column per dimension")
     parameters = json.loads(dict(model.get_metadata()).get("params") or "{}")
     loss = parameters.get("loss_function", {}).get("type", "")
+    alpha = parameters.get("loss_function", {}).get("params", {}).get("alpha", "0.5")
     kind = _PREDICTION_TYPES.get(loss, "RawFormulaVal")
     categorical = model.get_cat_feature_indices()
     texts = model.get_text_feature_indices()
@@ -83,6 +84,7 @@ def wrap_model(model: Any, threads: int) -> Estimator:
         None if loss == _UNCERTAINTY else LastOperator.LINEAR if is_raw else operator,
         loss,
         classes=list(model.classes_) if kind == "Probability" else (),
+        quantiles=parse_levels(alpha) if loss in ("Quantile", "MultiQuantile") else (),
         transform=build_pool,
         transform_key="CatBoost",
         threshold=read_threshold(model) if loss in _ONE_LABEL else None,

@@ -130,11 +130,7 @@ class _CategoryIndex(dict[Any, int]):
             self[column.null_element] = _NULL
         elif column.is_text:
             self.update(self._index_spellings(categories))
-            # An empty category is the model's own placeholder.
-            if b"" not in self or not isinstance(feature.null, str):
-                self[b""] = _NULL
-            if feature.use is FeatureUse.CODE and "nan" in categories and "" not in categories:
-                self[b""] = self[b"nan"]  # the result of `astype(str)`
+            self[b""] = self._find_null_code(feature)
         elif self._has_text:
             self.update({code: code for code in range(len(categories))})
         else:
@@ -154,6 +150,12 @@ class _CategoryIndex(dict[Any, int]):
             elif isinstance(value, bool):
                 codes.setdefault(str(value).lower().encode(), code)
         return codes
+
+    def _find_null_code(self, feature: Feature) -> int:
+        if b"" in self:  # it may be the model's own placeholder
+            return self[b""] if isinstance(feature.null, str) else _NULL
+        # `astype(str)` turns a gap into a category.
+        return self.get(b"nan", _NULL) if feature.use is FeatureUse.CODE else _NULL
 
     def find_codes(self, elements: Array) -> Array:
         """Return the code of each element."""

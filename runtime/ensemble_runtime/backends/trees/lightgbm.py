@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective, parse_levels
 from ensemble_runtime.backends.trees.category_lists import CategoryLists
 from ensemble_runtime.backends.trees.model import (
     Estimator,
@@ -58,12 +58,14 @@ def parse_text(text: str, threads: int) -> Estimator:
     operator = classify_objective(
         is_classifier=name in ("binary", "multiclass", "cross_entropy"), has_independent_labels=name == "multiclassova"
     )
+    alpha = re.search(r"^\[alpha: (\S+)\]", text, re.MULTILINE) if name == "quantile" else None
     predict = partial(booster.predict, num_threads=threads)
     return Estimator(
         lists.guess_features(),
         predict,
         LastOperator.LINEAR if name == "custom" else operator,
         objective,
+        quantiles=parse_levels(alpha[1]) if alpha else (),
         predict_frame=predict if booster.pandas_categorical else None,
         read_forest=partial(_read_forest, text),
         needs_float64=None,

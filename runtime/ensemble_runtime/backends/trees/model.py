@@ -124,6 +124,8 @@ class Estimator:
     """The meaning of the predictions; LINEAR stands for raw scores."""
     objective: str = ""
     classes: Sequence[Any] = ()
+    quantiles: tuple[float, ...] = ()
+    """The level of each prediction, if the objective is the quantile loss."""
     transform: Callable[[Any], Array] = identity
     """Maps the features to the matrix that the trees read."""
     transform_key: Hashable = None
@@ -188,10 +190,13 @@ class TabularModel:
             estimator.ignore_unknown_numbers()
         if not estimator.takes_frame:
             self.table.require_numbers()
-            # XGBoost takes the codes of unnamed categories only in a matrix.
-            coded = [reader for reader in self.table.readers if reader.feature.use is FeatureUse.CODE]
-            if not coded or any(reader.feature.lacks_categories or not reader.categories for reader in coded):
+            if not self._has_named_categories():
                 self._predict_frame = None
+
+    def _has_named_categories(self) -> bool:
+        """Return whether the library needs a DataFrame. XGBoost takes unnamed categories only as codes in a matrix."""
+        coded = [reader for reader in self.table.readers if reader.feature.use is FeatureUse.CODE]
+        return bool(coded) and all(reader.categories and not reader.feature.lacks_categories for reader in coded)
 
     def encode(self, inputs: Sequence[Array]) -> Array:
         """Return the matrix that the predictor takes."""

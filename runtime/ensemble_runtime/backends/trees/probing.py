@@ -186,6 +186,20 @@ def probe_columns(estimator: Estimator, sample: Sequence[SampleColumn] = ()) -> 
     raise ModelInvalidError(f"the model fails on {rows}: {trials.first_error}; {remedy}")
 
 
+def accepts_infinity(estimator: Estimator, columns: Columns, sample: Sequence[SampleColumn]) -> bool:
+    """Return whether a model predicts from infinite floats: in the columns where `--data` has some, or else in all."""
+    finite_names = set()
+    if any(data.has_infinity for data in sample):
+        finite_names = {name for name, data in _match_sample(columns, sample).items() if not data.has_infinity}
+    changed = []
+    for column in columns:
+        is_float = column.type in (None, ColumnType.FLOAT) and column.use in (FeatureUse.NUMBER, FeatureUse.UNKNOWN)
+        is_probed = is_float and column.name not in finite_names
+        changed.append(column.model_copy(update={"examples": ("inf", "-inf")}) if is_probed else column)
+    trials = _Trials(estimator)
+    return trials.can_run(changed, 0) and trials.can_run(changed, 1)
+
+
 class _Trials:
     """Runs a model on single rows, so that one bad row does not hide the good ones."""
 

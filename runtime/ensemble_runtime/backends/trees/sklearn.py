@@ -164,8 +164,6 @@ def _wrap_booster(model: Any, threads: int) -> Estimator | None:
 
 def _wrap_estimator(model: Any, threads: int) -> Estimator:
     """Describe any other estimator. It gets a DataFrame, and does all its encoding itself."""
-    from sklearn.pipeline import Pipeline
-
     if hasattr(model, "transform") and not hasattr(model, "predict"):
         remedy = "save it with its model as `make_pipeline(transformer, model)`"
         raise ModelInvalidError(f"got the transformer {type(model).__name__}, expected a fitted estimator; {remedy}")
@@ -194,10 +192,21 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     estimator = replace(estimator, ignore_unknown_numbers=partial(_ignore_unknown_numbers, parts))
     estimator = _describe_output(estimator, model, last, method)
     booster = _try_wrap_booster(last, threads)
+    estimator = replace(estimator, quantiles=_read_quantiles(last) if booster is None else booster.quantiles)
     if _is_outlier_detector(last) and method != "predict":
         # Earlier releases served the labels under this name.
         labels = replace(estimator, predict=bind("predict"), predict_frame=bind("predict"), output_name="prediction")
         return replace(estimator, alternative=labels)
+    return _expose_trees(estimator, model, booster, method, convert)
+
+
+def _expose_trees(
+    estimator: Estimator, model: Any, booster: Estimator | None, method: str, convert: Callable[[Any], Any]
+) -> Estimator:
+    """Let an engine replace the trees at the end of a model. `booster` describes those of another library."""
+    from sklearn.pipeline import Pipeline
+
+    last = _find_last_step(model)
     steps = [step for _, step in model.steps] if isinstance(model, Pipeline) else [model]
     head = model[:-1] if len(steps) > 1 else None
     if _is_forest(steps[-1]):
@@ -205,6 +214,14 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     if booster is not None and last is steps[-1] and can_expose_booster(head, last, booster):
         return expose_booster(estimator, head, last, booster, convert)
     return estimator
+
+
+def _read_quantiles(model: Any) -> tuple[float, ...]:
+    """Return the level of an estimator that minimizes the quantile loss."""
+    has_quantile_loss = getattr(model, "loss", None) == "quantile" or type(model).__name__ == "QuantileRegressor"
+    if not has_quantile_loss or not is_from_library(model, "sklearn"):
+        return ()
+    return (float(model.quantile if hasattr(model, "quantile") else model.alpha),)
 
 
 def _find_last_step(model: Any) -> Any:

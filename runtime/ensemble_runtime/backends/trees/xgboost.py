@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees.backend import MAX_FEATURES, TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.backend import MAX_FEATURES, TabularBackend, classify_objective, parse_levels
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import (
     Estimator,
@@ -103,6 +103,7 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
         predict,
         LastOperator.LINEAR if objective == "binary:logitraw" else operator,
         objective,
+        quantiles=parse_levels(config["objective"].get("quantile_loss_param", {}).get("quantile_alpha", "")),
         transform=transform,
         transform_key=("XGBoost", repr(missing)),
         predict_frame=predict_frame if any(feature.use is FeatureUse.CODE for feature in features) else None,

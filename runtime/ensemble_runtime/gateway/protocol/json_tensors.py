@@ -223,7 +223,7 @@ def _has_only_objects(text: bytes) -> bool:
 def _loads(text: bytes | bytearray | memoryview) -> Any:
     """Parse small JSON, accepting the literals NaN and Infinity that Python's `json` and many clients write.
 
-    Infinite values are rejected later, when their row and column are known.
+    Unless an input allows them, infinite values are rejected later, when their row and column are known.
     """
     try:
         return orjson.loads(text)

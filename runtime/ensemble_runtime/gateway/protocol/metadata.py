@@ -124,6 +124,7 @@ def _list_input_parameters(spec: ItemSpec, config: RuntimeConfig) -> dict[str, s
         "columns": spec.columns,
         "column_types": spec.column_types,
         "literal_values": spec.literal_values,
+        "allow_infinity": spec.allow_infinity,
     }
     return {f"{key}.{spec.name}": orjson.dumps(value).decode() for key, value in values.items() if value}
 

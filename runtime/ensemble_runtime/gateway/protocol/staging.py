@@ -46,9 +46,9 @@ class ValueCheck:
         self._inputs = tuple(
             (index, spec, np.dtype(spec.numpy), re.compile(_INFINITY_BYTES[spec.itemsize]).search)
             for index, spec in enumerate(specs)
-            if spec.datatype.fractions and index not in skipped
+            if spec.datatype.fractions and not spec.allow_infinity and index not in skipped
         )
-        """The index, spec, dtype and byte search of each float input."""
+        """The index, spec, dtype and byte search of each input whose floats must be finite."""
         typed = [(index, TypedInputCheck(spec)) for index, spec in enumerate(specs) if spec.column_types]
         self._typed_inputs = tuple((index, check) for index, check in typed if check.columns)
         self.parsed_texts_per_row = sum(len(check.columns) for index, check in typed if specs[index].text)

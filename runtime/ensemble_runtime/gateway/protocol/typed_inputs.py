@@ -53,7 +53,12 @@ def _convert_column(spec: TensorSpec, column: int, values: Array) -> Array:
     assert spec.columns is not None and spec.column_types is not None
     try:
         converted = convert_column(
-            spec.columns[column], values, spec.column_types[column], spec.datatype, spec.itemsize
+            spec.columns[column],
+            values,
+            spec.column_types[column],
+            spec.datatype,
+            spec.itemsize,
+            allow_infinity=spec.allow_infinity,
         )
     except ColumnValueError as error:
         raise bad_request(f"inputs: {error.message.removeprefix('data: ')}") from None
