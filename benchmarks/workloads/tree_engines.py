@@ -30,7 +30,7 @@ from ensemble_runtime.members.fusion import SequentialModel
 BATCH_SIZES = (1, 16, 256)
 ROWS = 1024
 COLUMNS = 40
-MEMBER_ENGINES = ("trees.cpu.onnxruntime", "trees.cpu.bitmask", "trees.cpu.numba")
+MEMBER_ENGINES = ("trees.cpu.onnxruntime", "trees.cpu.numba")
 FUSION_ENGINES = ("trees.fusion.shared", "trees.fusion.numba")
 
 

@@ -12,7 +12,7 @@ from ensemble_runtime.backends.trees import backend
 from ensemble_runtime.config import Engines, Member, ModelSource, OutputKind, Predictions
 from ensemble_runtime.engines import autotune
 from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.trees import nodes, walk
+from ensemble_runtime.engines.trees import compiled, nodes
 from ensemble_runtime.engines.trees import onnx as onnx_trees
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
@@ -50,17 +50,17 @@ def test_trees_keep_their_engine_for_each_batch_size(tmp_path, core, spec, monke
 
     postponed = create_cache(may_postpone=True)
     with monkeypatch.context() as patch:
-        patch.setattr(walk, "load_kernel", lambda: pytest.fail("a compilation would delay the first response"))
+        patch.setattr(compiled, "load_kernel", lambda: pytest.fail("a compilation would delay the first response"))
         load("postponed.txt", postponed)
     assert postponed.is_postponed()
     assert postponed.list_active() == ["reference"]
 
-    # The walk wins all four batch sizes. ONNX Runtime takes the last three from it, and then loses the last two.
-    challenger_seconds = iter([*[0.5, 0.5, 0.5, 0.5], *[2.0, 0.5, 0.5, 0.5], *[2.0, 2.0, 0.5, 0.5]])
+    # The kernel wins all four batch sizes, and ONNX Runtime takes the last three from it.
+    challenger_seconds = iter([*[0.5, 0.5, 0.5, 0.5], *[2.0, 0.5, 0.5, 0.5]])
     monkeypatch.setattr(nodes, "time_calls", lambda *_: [1.0, next(challenger_seconds)])
     first = create_cache()
     load("first.txt", first)
-    assert first.list_active() == ["trees.cpu.numba", "trees.cpu.onnxruntime", "trees.cpu.bitmask"]
+    assert first.list_active() == ["trees.cpu.numba", "trees.cpu.onnxruntime"]
 
     monkeypatch.setattr(autotune._Tournament, "run", None)
     monkeypatch.setattr(onnx_trees, "convert_to_onnx", None)

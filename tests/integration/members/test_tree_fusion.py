@@ -17,7 +17,7 @@ from ensemble_runtime.commands.profiling import ProfileRequest
 from ensemble_runtime.commands.table import PROFILE
 from ensemble_runtime.config import Engines, Member, ModelSource, TensorSpec
 from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.trees import fusion, nodes, walk
+from ensemble_runtime.engines.trees import compiled, compiler, fusion, nodes
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.members.fusion import fuse_members
 from ensemble_runtime.members.loader import load_member
@@ -35,7 +35,7 @@ ROWS = make_table(300, seed=9)
 @pytest.fixture(autouse=True)
 def _select_the_last_engine(monkeypatch):
     monkeypatch.setattr(nodes, "time_calls", lambda *_: [1.0, 0.5])
-    for module in (walk, fusion):
+    for module in (compiled, fusion):
         monkeypatch.setattr(module, "MIN_CACHED_BYTES", 0)
     with threadpool_limits(1):
         yield
@@ -56,7 +56,7 @@ def calls(monkeypatch):
         monkeypatch.setattr(owner, name, counted)
 
     count(FeatureTable, "to_matrix")
-    count(walk.WalkedForest, "add_up")
+    count(compiled.CompiledForest, "add_up")
     return counts
 
 
@@ -100,6 +100,17 @@ def test_folds_share_one_encoding_and_one_call(library, classes, engine, tmp_pat
         assert calls == Counter(to_matrix=1, add_up=int(engine == MERGED))
 
 
+@pytest.mark.parametrize("instruction_set", compiler.list_instruction_sets(), ids=lambda each: each.name)
+def test_merged_folds_equal_the_library_with_each_instruction_set(instruction_set, tmp_path, monkeypatch):
+    monkeypatch.setattr(compiled, "load_kernel", lambda _: compiler.load_kernel(instruction_set))
+    without_bern = TABLES[1].assign(city=TABLES[1]["city"].cat.remove_categories("Bern"))
+    models = [train("LightGBM", table, 3) for table in (TABLES[0], without_bern)]
+    fused, engines = fuse(load_group("LightGBM", models, tmp_path))
+    assert engines == [MERGED]
+    for count in (1, 65, len(ROWS)):
+        assert_predicts(fused, models, ROWS[:count])
+
+
 def test_folds_keep_their_own_categories(tmp_path, calls):
     without_bern = TABLES[1].assign(city=TABLES[1]["city"].cat.remove_categories("Bern"))
     models = [train("LightGBM", table) for table in (TABLES[0], without_bern, TABLES[2])]
@@ -125,7 +136,7 @@ def test_first_level_of_a_stack_merges_only_its_similar_forests(tmp_path):
     assert_predicts(fused, models, further_inputs=[np.zeros((len(ROWS), 1), np.float32)])
 
 
-@pytest.mark.parametrize("pinned", [None, "trees.cpu.onnxruntime", "trees.cpu.bitmask"])
+@pytest.mark.parametrize("pinned", [None, "trees.cpu.onnxruntime"])
 def test_other_engines_serve_if_they_are_pinned_or_numba_is_missing(pinned, tmp_path, monkeypatch, calls, caplog):
     if pinned is None:
         monkeypatch.setitem(sys.modules, "numba", None)
@@ -138,9 +149,9 @@ def test_other_engines_serve_if_they_are_pinned_or_numba_is_missing(pinned, tmp_
 
 
 def test_small_folds_without_an_engine_are_merged_only_if_their_thresholds_match(tmp_path, monkeypatch):
-    monkeypatch.setattr(walk, "MIN_CACHED_BYTES", 2**30)
+    monkeypatch.setattr(compiled, "MIN_CACHED_BYTES", 2**30)
     models = [train("XGBoost", table) for table in TABLES[:2]]
-    group = load_group("XGBoost", models, tmp_path, engines=Engines(disable=("*.onnxruntime", "*.bitmask")))
+    group = load_group("XGBoost", models, tmp_path, engines=Engines(disable=("*.onnxruntime",)))
     fused, engines = fuse(group)
     assert engines == [MERGED]
     assert_predicts(fused, models)

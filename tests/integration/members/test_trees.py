@@ -20,19 +20,20 @@ from threadpoolctl import threadpool_limits
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.backends.registry import detect_format, get_backend, read_signature
 from ensemble_runtime.backends.trees import xgboost as xgboost_backend
-from ensemble_runtime.config import Datatype, Member, ModelSource, TensorSpec
+from ensemble_runtime.config import Datatype, Engines, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.model_description import LastOperator
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.guard import GuardedModel
 from ensemble_runtime.engines.registry import load_engine
 from ensemble_runtime.engines.trees.nodes import ThresholdBenchmark
+from ensemble_runtime.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
 from support.trees import make_inputs, make_table, make_target, predict, save, train
 
 LIBRARIES = ["XGBoost", "LightGBM", "CatBoost", "SKLearn"]
-ENGINES = NUMBA, ONNX, BITMASK = "trees.cpu.numba", "trees.cpu.onnxruntime", "trees.cpu.bitmask"
+ENGINES = ("trees.cpu.numba", "trees.cpu.onnxruntime")
 TABLE, NUMERIC = make_table(), make_table(categories=False)
 
 
@@ -45,7 +46,7 @@ def one_thread():
 
 @pytest.fixture(autouse=True)
 def _walk_small_models(monkeypatch):
-    monkeypatch.setattr("ensemble_runtime.engines.trees.walk.MIN_CACHED_BYTES", 0)
+    monkeypatch.setattr("ensemble_runtime.engines.trees.compiled.MIN_CACHED_BYTES", 0)
 
 
 def open_target(path: Path, inputs: tuple[TensorSpec, ...], width: int, **source: Any) -> ModelTarget:
@@ -86,7 +87,7 @@ def check_model(model: Any, path: Path, table: pd.DataFrame, engines: tuple[str,
         ("CatBoost", 3, {}, ()),
         ("CatBoost", 0, {"loss_function": "Poisson"}, ()),
         ("CatBoost", 0, {"loss_function": "RMSEWithUncertainty"}, ()),
-        ("SKLearn", 3, {}, (NUMBA, ONNX)),
+        ("SKLearn", 3, {}, ENGINES),
         ("SKLearn", 0, {"max_depth": 6}, ENGINES),
     ],
 )
@@ -180,7 +181,7 @@ def test_fp32_inputs_are_exact_at_fp64_thresholds(tmp_path):
 @pytest.mark.parametrize("seed", range(4))
 def test_engines_equal_the_library_at_any_batch_size(seed, tmp_path):
     random = np.random.default_rng(seed)
-    shape = {"num_leaves": int(random.integers(2, 257)), "max_depth": seed + 2 if seed % 2 else -1}  # dense or sparse
+    shape = {"num_leaves": int(random.integers(2, 257)), "max_depth": seed + 2 if seed % 2 else -1}  # complete or not
     model = train("LightGBM", make_table(3000, seed), 0, **shape)
     table = make_table(int(random.integers(1, 700)), seed + 10)
     check_model(model, save(model, tmp_path), table, ENGINES)
@@ -203,6 +204,27 @@ def test_engine_that_is_wrong_only_at_thresholds_is_rejected(tmp_path, monkeypat
     monkeypatch.setattr(xgboost_backend, "_read_tree", read_as_less_or_equal)
     assert not isinstance(load_member(*arguments), GuardedModel)
     assert caplog.text.count("at the split thresholds") == len(ENGINES)
+
+
+def test_manifest_that_names_the_removed_bitmask_engine_stays_valid(tmp_path):
+    model, (specs, arrays) = train("XGBoost", NUMERIC), make_inputs(NUMERIC)
+    target = open_target(save(model, tmp_path), specs, 2)
+    assert not load_engine("trees.cpu.bitmask").applies(target)
+
+    for engines in (Engines(disable=("trees.cpu.bitmask",)), Engines(pin=("trees.cpu.bitmask",))):
+        member = target.member.model_copy(update={"engines": engines})
+        loaded = load_member(member, target.path, specs, target.outputs, target.device)
+        np.testing.assert_allclose(loaded.predict(arrays)[0], predict(model, NUMERIC), atol=1e-6)
+    assert isinstance(loaded, GuardedModel)
+
+
+def test_cached_decision_for_the_removed_bitmask_engine_is_made_again(tmp_path, monkeypatch):
+    monkeypatch.setattr("ensemble_runtime.engines.trees.nodes.time_calls", lambda *_: [1.0, 0.5])
+    target = open_target(save(train("XGBoost", NUMERIC), tmp_path), make_inputs(NUMERIC)[0], 2)
+    cache = TuningCache(MemoryStore())
+    cache["engine"] = ",".join(["trees.cpu.numba"] + 3 * ["trees.cpu.bitmask"])
+    load_member(target.member, target.path, target.inputs, target.outputs, target.device, cache=cache)
+    assert cache.list_active() == [ENGINES[-1]]
 
 
 def test_columns_that_contradict_the_feature_names_are_rejected(tmp_path):
@@ -235,9 +257,7 @@ def test_pickle_is_not_loaded_without_opt_in(tmp_path):
     assert (tmp_path / "marker").exists()
 
 
-@pytest.mark.parametrize(
-    ("library", "engines"), list(zip(LIBRARIES, [ENGINES, ENGINES, (), (NUMBA, ONNX)], strict=True))
-)
+@pytest.mark.parametrize(("library", "engines"), list(zip(LIBRARIES, [ENGINES, ENGINES, (), ENGINES], strict=True)))
 def test_pickled_model_is_served_with_opt_in(library, engines, tmp_path):
     joblib.dump(model := train(library, TABLE), tmp_path / "model.pkl", compress=library == "SKLearn")
     check_model(model, tmp_path / "model.pkl", TABLE, engines, allow_pickle=True)

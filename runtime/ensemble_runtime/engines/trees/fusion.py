@@ -18,6 +18,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.engines.autotune import Benchmark
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.trees.compiled import CompiledForest, NumbaTreeEngine
 from ensemble_runtime.engines.trees.compiler import has_numba
 from ensemble_runtime.engines.trees.nodes import (
     BATCH_SIZES,
@@ -29,7 +30,6 @@ from ensemble_runtime.engines.trees.nodes import (
     draw_threshold_rows,
     time_varied_batches,
 )
-from ensemble_runtime.engines.trees.walk import NumbaTreeEngine, WalkedForest
 
 logger = logging.getLogger(__name__)
 
@@ -138,7 +138,7 @@ class _MergedForest:
 
     members: list[int]
     encodings: list[int]
-    forest: WalkedForest
+    forest: CompiledForest
     base: Array
     link: Callable[[Array], Array]
 
@@ -172,7 +172,7 @@ def _merge_forests(forests: dict[int, Forest], encodings: _Encodings, examples: 
 
     merged = replace(next(iter(forests.values())), trees=trees, base=np.array(base))
     assert merged.link is not None
-    walked = WalkedForest(Nodes(merged, width, np.dtype(np.float64)))
+    walked = CompiledForest(Nodes(merged, width, np.dtype(np.float64)))
     return _MergedForest(list(forests), list(first_columns), walked, merged.base, merged.link)
 
 

@@ -91,6 +91,19 @@ class Nodes:
                 row[list(known)], row[-1] = True, missing_left
                 self.feature[nodes], column = column, column + 1
 
+    @property
+    def lowest_category(self) -> float:
+        """The lowest value whose category code is 0."""
+        truncates = self.forest.to_code(np.array(-0.5)) == 0
+        return float(np.nextafter(-1, 0)) if truncates else 0.0
+
+    def list_category_patterns(self) -> list[tuple[int, Array]]:
+        """Return each of `tables` with its feature, as (codes, splits), with missing and unknown values first."""
+        return [
+            (feature, np.vstack((table[:, -1], table[:, -2], table[:, :-2].T)))
+            for feature, table in self.tables.items()
+        ]
+
     def list_levels(self) -> list[Array]:
         """Return the nodes at each depth, with all left children before the right ones."""
         levels = [self.roots]

@@ -1,4 +1,4 @@
-"""The engine that walks decision trees in a compiled kernel, and the tables that the kernel reads; see `kernel`."""
+"""The tables of the kernel that walks decision trees for one row at a time; see `kernel`."""
 
 from __future__ import annotations
 
@@ -8,33 +8,13 @@ from typing import NamedTuple
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees.model import Transform
-from ensemble_runtime.engines.base import ModelTarget
-from ensemble_runtime.engines.trees.compiler import has_numba, load_kernel
-from ensemble_runtime.engines.trees.nodes import HAS_KERNEL, MIN_CACHED_BYTES, Nodes, TreeEngine
+from ensemble_runtime.engines.trees.compiler import Kernel
+from ensemble_runtime.engines.trees.nodes import Nodes
 
 _WORD_BITS = 32
 _BLOCK_TREES = 64
 _TILE_BYTES = 2**19
 """The most bytes of split bits that are kept at once, so that they stay in the CPU's cache."""
-_Buffer = ctypes.c_char * 0
-"""Passes an array's address faster than `ndarray.ctypes` does."""
-
-
-class NumbaTreeEngine(TreeEngine):
-    """Walks trees of any shape without branches, at nearly the same cost per row for all batch sizes."""
-
-    priority = 5
-
-    def applies(self, target: ModelTarget) -> bool:
-        # The tuning of a smaller file is never postponed, so a compilation would delay the first response.
-        is_worthwhile = target.file_bytes >= MIN_CACHED_BYTES or target.member.is_engine_pinned(self.name)
-        return super().applies(target) and is_worthwhile and has_numba()
-
-    def compile(self, nodes: Nodes, target: ModelTarget) -> Transform:
-        forest = WalkedForest(nodes)
-        target.scratch[HAS_KERNEL] = True
-        return forest.add_up
 
 
 class _Sizes(NamedTuple):
@@ -88,13 +68,11 @@ class _SplitTable:
             self.node_bits[users] = first_bit + positions
 
     def _add_categorical_splits(self, nodes: Nodes) -> None:
-        truncates = nodes.forest.to_code(np.array(-0.5)) == 0
-        lowest_value = float(np.nextafter(-1, 0)) if truncates else 0.0
         bits: list[int] = []
-        for column, table in nodes.tables.items():
-            goes_left = np.vstack((table[:, -1], table[:, -2], table[:, :-2].T))
-            first_bit = self._add_feature(column, [lowest_value], goes_left, code_count=len(goes_left) - 2)
-            bits += range(first_bit, first_bit + len(table))
+        for column, goes_left in nodes.list_category_patterns():
+            codes, splits = goes_left.shape
+            first_bit = self._add_feature(column, [nodes.lowest_category], goes_left, code_count=codes - 2)
+            bits += range(first_bit, first_bit + splits)
         is_categorical = nodes.feature >= nodes.width
         self.node_bits[is_categorical] = np.array(bits)[nodes.feature[is_categorical] - nodes.width]
 
@@ -143,14 +121,14 @@ def _order_nodes(nodes: Nodes, roots: Array) -> tuple[Array, Array]:
 class WalkedForest:
     """A forest in the kernel's layout. All its indices derive from those that `Nodes` has checked."""
 
-    def __init__(self, nodes: Nodes) -> None:
-        """Lay out the tables, and load the kernel."""
+    def __init__(self, nodes: Nodes, kernel: Kernel) -> None:
+        """Lay out the tables."""
         splits = _SplitTable(nodes)
         targets = np.array([tree.target for tree in nodes.forest.trees])
         by_target = np.argsort(targets, kind="stable")
         blocks = _list_blocks(targets[by_target])
         order, children = _order_nodes(nodes, nodes.roots[by_target])
-        self._sizes = _Sizes(
+        sizes = _Sizes(
             columns=nodes.width,
             scores=len(nodes.forest.base),
             leaf_width=nodes.value.shape[1],
@@ -163,30 +141,25 @@ class WalkedForest:
         )
         # In the order of the kernel's parameters.
         self._tables: dict[str, Array] = {
-            "sizes": np.array(self._sizes, np.int64),
+            "sizes": np.array(sizes, np.int64),
             "features": np.array(splits.features, np.int64),
             "thresholds": np.array(splits.thresholds, np.float64),
             "patterns": np.array(splits.patterns, np.uint32),
             "blocks": np.array(blocks, np.int64),
             "nodes": np.ascontiguousarray(np.column_stack((splits.node_bits[order], children)), np.uint32),
             "values": np.ascontiguousarray(nodes.value[order], np.float64),
-            "bits": np.zeros((self._sizes.tile_rows, splits.row_words), np.uint32),
+            "bits": np.zeros((sizes.tile_rows, splits.row_words), np.uint32),
             "active": np.zeros(_BLOCK_TREES, np.uint32),
             "leaves": np.zeros(_BLOCK_TREES, np.uint32),
         }
         self._pointers = [ctypes.c_void_p(table.ctypes.data) for table in self._tables.values()]
-        self._kernel = load_kernel()
+        self._kernel = kernel
+        self._row_steps = len(targets) * sizes.median_depth
 
-    def add_up(self, matrix: Array) -> Array:
-        """Return the sums of the scores of each row's leaves, as (rows, scores).
+    def estimate_cost(self, rows: int) -> float:
+        """Return the approximate number of steps for a batch."""
+        return rows * self._row_steps
 
-        Raises:
-            ValueError: The matrix has another number of columns than the forest.
-        """
-        rows, columns = matrix.shape
-        if columns != self._sizes.columns:
-            raise ValueError(f"got {columns} features, expected {self._sizes.columns}")
-        scores = np.zeros((rows, self._sizes.scores))
-        features = matrix.astype(np.float64, copy=False).tobytes()  # row by row, whatever the strides
-        self._kernel.add_leaves(features, _Buffer.from_buffer(scores.data), rows, *self._pointers)
-        return scores
+    def add_leaves(self, features: bytes, scores: ctypes.Array[ctypes.c_char], rows: int) -> None:
+        """Add the values of each row's leaves to its scores. Both are FP64 matrices of the forest's widths."""
+        self._kernel.add_leaves(features, scores, rows, *self._pointers)
