@@ -202,12 +202,16 @@ bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same funct
 bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
 
-bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
+bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their libraries and ONNX Runtime behind mosec (needs wrk; ARGS=--onedal for oneDAL)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
 .PHONY: bench-tree-engines
 bench-tree-engines: $(DEV_READY) ## CPU time per row of each tree engine, at three batch sizes
 	OPENBLAS_NUM_THREADS=1 $(BIN)/python -m benchmarks.workloads.tree_engines $(ARGS)
+
+.PHONY: bench-tree-kernel
+bench-tree-kernel: $(DEV_READY) ## CPU time of the tree kernel for each instruction set, compared with another commit: [BASE=5f9acb54]
+	$(BIN)/python -m benchmarks.workloads.tree_kernel $(ARGS)
 
 .PHONY: bench-commands
 bench-commands: $(DEV_READY) ## CPU time of init, verify and export at HEAD, compared with another commit: [BASE=5f9acb54]

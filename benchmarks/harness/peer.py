@@ -8,7 +8,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -20,6 +20,8 @@ from benchmarks.harness.servers import Server, free_port
 
 PROGRAM = Path(__file__).parent / "peer_mosec.py"
 LOCK = Path(__file__).parents[2] / "requirements" / "bench-gpu.lock"
+ONEDAL = ("scikit-learn-intelex==2026.2.0", "daal==2026.2.0", "tbb==2023.2.0")
+"""The first of these packages contains daal4py."""
 
 
 @contextlib.contextmanager
@@ -30,6 +32,17 @@ def install_mosec() -> Iterator[dict[str, str]]:
         install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
         subprocess.run([*install, "--target", folder, *pinned], check=True)
         yield {"PYTHONPATH": folder, "PYTHONUSERBASE": folder}  # mosec searches for its executable in the latter
+
+
+@contextlib.contextmanager
+def add_onedal(installation: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Install the pinned daal4py in a temporary folder, and yield the variables of `install_mosec` with it."""
+    with tempfile.TemporaryDirectory() as folder:
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
+        # `--target` would drop the shared libraries, which are outside site-packages.
+        subprocess.run([*install, "--ignore-installed", "--no-compile", "--prefix", folder, *ONEDAL], check=True)
+        (packages,) = Path(folder).glob("lib/*/site-packages")
+        yield {**installation, "PYTHONPATH": os.pathsep.join((installation["PYTHONPATH"], str(packages)))}
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """JSON records for tree ensembles, compared with their libraries and with ONNX Runtime behind mosec.
 
 `ONLY=folds`, `ONLY=blend` or `ONLY=wide` selects one ensemble.
+`--onnx` compares only single records for the folds, with ONNX Runtime.
 """
 
 from __future__ import annotations
@@ -34,6 +35,10 @@ CHECKED_REQUESTS = 4
 CHECKED_RECORDS = 50
 """The records of each checked request. With 400 columns, they stay below the gateway's limit for JSON."""
 OURS = "ensemblectl"
+FOLDS_METHOD = (
+    f"`folds` has {models.FOLDS} LightGBM models of {models.TREES} trees, on 32 numeric columns with 3% nulls and 8 "
+    "string categories."
+)
 HEADER = (
     "ensemble",
     "records per request",
@@ -209,6 +214,16 @@ def measure_workload(workload: Workload, installation: Mapping[str, str], effort
     return rows
 
 
+def describe_servers(effort: Effort) -> str:
+    """Return the part of the method that all ensembles share."""
+    return (
+        f"wrk posts {models.RECORDS:,} different records as V1 instances, from the same cores. ensemblectl serves the "
+        "manifest that `init` writes, after autotuning. mosec has one process per core, batches up to 32 requests "
+        "within 2 ms, and builds one DataFrame for each batch. For ONNX Runtime, it encodes the categories by hand. "
+        f"The figures are medians of {effort.rounds} alternating runs of {effort.seconds:g} s."
+    )
+
+
 def measure_records(effort: Effort) -> Report:
     """Measure the selected ensembles."""
     only = os.environ.get("ONLY")
@@ -220,16 +235,22 @@ def measure_records(effort: Effort) -> Report:
     with install_mosec() as installation:
         for workload in workloads:
             rows += measure_workload(workload, installation, effort)
-    method = (
-        f"`folds` has {models.FOLDS} LightGBM models of {models.TREES} trees, on 32 numeric columns with 3% nulls and "
-        "8 string categories. `blend` adds as many of XGBoost and of CatBoost, and `wide` is `folds` on 400 columns. "
-        f"wrk posts {models.RECORDS:,} different records as V1 instances, from the same cores. ensemblectl serves the "
-        "manifest that `init` writes, after autotuning. mosec has one process per core, batches up to 32 requests "
-        "within 2 ms, and builds one DataFrame for each batch. For ONNX Runtime, it encodes the categories by hand. "
-        f"The figures are medians of {effort.rounds} alternating runs of {effort.seconds:g} s."
-    )
+    others = "`blend` adds as many of XGBoost and of CatBoost, and `wide` is `folds` on 400 columns."
+    method = f"{FOLDS_METHOD} {others} {describe_servers(effort)}"
     return Report(method, HEADER, rows)
 
 
+def compare_with_onnx(effort: Effort) -> Report:
+    """Measure single records for the folds."""
+    workload = Workload("folds", ["LightGBM"], 40, [Traffic(1, 64, [ONNX])])
+    with install_mosec() as installation:
+        rows = measure_workload(workload, installation, effort)
+    return Report(f"{FOLDS_METHOD} {describe_servers(effort)}", HEADER, rows)
+
+
 if __name__ == "__main__":
-    main(measure_records, seconds=2)
+    if "--onnx" in sys.argv:
+        sys.argv.remove("--onnx")
+        main(compare_with_onnx, seconds=3, rounds=5, variant="onnx")
+    else:
+        main(measure_records, seconds=2)

@@ -1,4 +1,7 @@
-"""Throughput of LightGBM and XGBoost folds, compared with their library and with ONNX Runtime behind mosec."""
+"""Throughput of LightGBM and XGBoost folds, compared with their library and with ONNX Runtime behind mosec.
+
+`--onedal` compares only requests of 256 rows for the LightGBM folds, with oneDAL behind mosec.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ import numpy as np
 
 from benchmarks.harness.common import Effort, Report, alternate, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Load, Target, infer, wrk
-from benchmarks.harness.peer import install_mosec
+from benchmarks.harness.peer import ONEDAL, add_onedal, install_mosec
 from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port
 from benchmarks.harness.serving import runtime
@@ -39,6 +42,7 @@ from ensemblectl.local.planning import prepare_planning
 FOLDS, TREES, LEAVES, DEPTH, FEATURES, TRAINING_ROWS = 5, 500, 63, 6, 50, 5000
 ROWS, CONNECTIONS, WARM = 256, 8, 0.5
 TARGETS = {"LightGBM": 2.3, "XGBoost": 1.0}
+ONEDAL_TARGET = 6
 OURS, LIBRARY, ONNX, BARE = "ensemblectl", "library behind mosec", "ONNX Runtime behind mosec", "bare engine"
 HEADER = (
     "folds", "rows per request", "connections", "server", "rows/s", "ratio to the library behind mosec",
@@ -57,7 +61,8 @@ class Traffic:
     """The most requests that mosec computes together."""
 
 
-TRAFFIC = (Traffic(ROWS, CONNECTIONS, 1), Traffic(1, 64, 32), Traffic(1, 1, 1))
+BULK = Traffic(ROWS, CONNECTIONS, 1)
+TRAFFIC = (BULK, Traffic(1, 64, 32), Traffic(1, 1, 1))
 
 
 def train(library: str, folder: Path, fold: int) -> Path:
@@ -116,7 +121,7 @@ def serve_with_mosec(
     options = ["--address", "127.0.0.1", "--port", str(port), "--log-level", "error"]
     with closing(Server([str(program), *options], {**installation, **settings, "BATCH": str(batch)})) as server:
         target = Target(f"http://127.0.0.1:{port}/predict", {}, REQUEST[:rows].tobytes())
-        server.first_answer(target, 60)
+        server.first_answer(target, 300)
         yield target
 
 
@@ -160,11 +165,17 @@ def compare(
 
 
 def check_responses(targets: Mapping[str, Target], rows: int) -> None:
-    """Check that all servers return the library's probabilities."""
-    expected = np.frombuffer(ask(targets[LIBRARY], 60), np.float32)
+    """Check that all servers return the same probabilities."""
     ours = np.frombuffer(ask(targets[OURS], 60)[-8 * rows :], np.float32)[1::2]
-    np.testing.assert_allclose(ours, expected, atol=1e-5)
-    np.testing.assert_allclose(np.frombuffer(ask(targets[ONNX], 60), np.float32), expected, atol=1e-5)
+    for side in targets.keys() - {OURS}:
+        np.testing.assert_allclose(ours, np.frombuffer(ask(targets[side], 60), np.float32), atol=1e-5, err_msg=side)
+
+
+def measure_server(target: Target, traffic: Traffic, effort: Effort, loads: list[Load]) -> float:
+    """Return the rows/s of one run, and append the run to `loads`."""
+    loads.append(wrk(target, traffic.connections, effort.seconds, WARM))
+    time.sleep(loads[-1].p99_ms / 1000)  # the server finishes the requests that wrk has left
+    return traffic.rows * loads[-1].per_second
 
 
 def measure_traffic(
@@ -177,13 +188,8 @@ def measure_traffic(
 ) -> list[list[str]]:
     """Measure the servers, and any bare engine, in alternating rounds; return the rows of the table."""
     loads: dict[str, list[Load]] = {side: [] for side in targets}
-
-    def measure(side: str) -> float:
-        loads[side].append(wrk(targets[side], traffic.connections, effort.seconds, WARM))
-        time.sleep(loads[side][-1].p99_ms / 1000)  # the server finishes the requests that wrk has left
-        return traffic.rows * loads[side][-1].per_second
-
-    rates = alternate({side: partial(measure, side) for side in targets} | dict(bare), effort.rounds)
+    sides = {side: partial(measure_server, targets[side], traffic, effort, loads[side]) for side in targets}
+    rates = alternate(sides | dict(bare), effort.rounds)
     rows = []
     for side, own in rates.items():
         over_library = ratio(own, rates[LIBRARY])
@@ -227,5 +233,45 @@ def trees(effort: Effort) -> Report:
     )
 
 
+def compare_with_onedal(effort: Effort) -> Report:
+    """Measure requests of many rows for the LightGBM folds."""
+    os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
+    peer = "oneDAL behind mosec"
+    with ExitStack() as stack:
+        folder = stack.enter_context(fresh_profiles())
+        installation = stack.enter_context(add_onedal(stack.enter_context(install_mosec())))
+        progress("training LightGBM")
+        with ProcessPoolExecutor(len(cores()), multiprocessing.get_context("spawn")) as pool:
+            paths = list(pool.map(partial(train, "LightGBM", folder), range(FOLDS)))
+        base, _ = stack.enter_context(serve_ensemble(paths))
+        targets = {
+            OURS: infer(base, "folds", REQUEST, name="input"),
+            peer: stack.enter_context(serve_with_mosec({**installation, "ONEDAL": "1"}, paths)),
+        }
+        check_responses(targets, ROWS)
+        loads: dict[str, list[Load]] = {side: [] for side in targets}
+        sides = {side: partial(measure_server, targets[side], BULK, effort, loads[side]) for side in targets}
+        rates = alternate(sides, effort.rounds)
+
+    gain = ratio(rates[OURS], rates[peer])
+    gains = {OURS: f"{gain:.2f} ({verdict(gain, ONEDAL_TARGET)})", peer: "1.00"}
+    rows = []
+    for side in targets:
+        p99 = median(load.p99_ms for load in loads[side])
+        rows.append([side, f"{median(rates[side]):,.0f}", gains[side], f"{p99:.1f}"])
+    return Report(
+        f"{FOLDS} LightGBM folds of {TREES} trees with {LEAVES} leaves on {FEATURES} features, and binary requests of "
+        f"{ROWS} rows over {CONNECTIONS} connections of wrk on the same cores. ensemblectl serves the native files "
+        "with the manifest that `init` writes. mosec has one process per core with all folds, converted by daal4py "
+        f"from `{ONEDAL[0]}`. Medians of {effort.rounds} alternating runs of {effort.seconds:g} s.",
+        ("server", "rows/s", "ratio", "p99, ms"),
+        rows,
+    )
+
+
 if __name__ == "__main__":
-    main(trees, seconds=2)
+    if "--onedal" in sys.argv:
+        sys.argv.remove("--onedal")
+        main(compare_with_onedal, seconds=3, variant="onedal")
+    else:
+        main(trees, seconds=2)

@@ -1,4 +1,4 @@
-"""The mosec server for trees.py, configured by the environment variables MODELS, FEATURES, BATCH and PROCESSES."""
+"""The mosec server for trees.py, configured by the variables MODELS, FEATURES, BATCH, PROCESSES and ONEDAL."""
 
 import os
 from collections.abc import Callable
@@ -10,6 +10,13 @@ from mosec import Server, Worker
 
 def load(file: str) -> Callable[[np.ndarray], np.ndarray]:
     """Return the fastest documented single-threaded predictor of a file's library."""
+    if os.environ.get("ONEDAL"):
+        import daal4py
+        import lightgbm
+
+        daal4py.daalinit(1)
+        model = daal4py.mb.convert_model(lightgbm.Booster(model_file=file))
+        return lambda rows: model.predict_proba(rows)[:, 1]
     if file.endswith(".txt"):
         import lightgbm
 
