@@ -123,8 +123,10 @@ class _BinTable:
         padded = np.zeros((codes, bins + -bins % _WORD_BINS), np.int8)
         padded[:, :bins] = entries
         self.entries += padded.view("<u4").T.tobytes()
+
+        first_bin = self.row_bins
         self.row_bins += bins
-        return self.row_bins - bins
+        return first_bin
 
 
 def _number_leaves(nodes: Nodes) -> Array:
