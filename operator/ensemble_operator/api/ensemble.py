@@ -92,7 +92,9 @@ class MemberSpec(Member):
         ),
         json_schema_extra=SET,
     )
-    fuse: bool = Field(True, description="Fuse the member with others of the same architecture if that is faster.")
+    fuse: bool = Field(
+        True, description="Fuse the member with others that share its layers or architecture, if faster."
+    )
 
     @property
     def is_cpu_only(self) -> bool:

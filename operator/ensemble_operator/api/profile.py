@@ -11,6 +11,7 @@ from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, DeviceType, Metadata
 from ensemble_operator.api.schema import keyed_list
 from ensemble_runtime.config import MAX_MEMBERS, BatchSize, Partition, Precision, Schema, Sha256
 from ensemble_runtime.config.base import optional
+from ensemble_runtime.config.fusion import LAYER_DIGITS, MAX_LAYERS
 
 _Seconds = Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)]
 _Mebibytes = Annotated[float, Field(ge=0, le=2**24, allow_inf_nan=False)]
@@ -60,6 +61,16 @@ class Interference(Schema):
     )
 
 
+class ProfiledLayer(Schema):
+    """A layer of a network. Members that have the same layer compute it once, with all layers that it depends on."""
+
+    digest: Annotated[str, StringConstraints(pattern=rf"^[0-9a-f]{{{LAYER_DIGITS}}}$")] = Field(
+        description="Hash of the layer's operator, weights and inputs."
+    )
+    time: float = Field(ge=0, le=1, description="Fraction of the model's time in this layer and those it depends on.")
+    weights: float = Field(ge=0, le=1, description="Fraction of the model's weights in those layers.")
+
+
 class ProfiledTransform(Schema):
     """The facts about one item of an ensemble's transforms."""
 
@@ -102,6 +113,9 @@ class ModelProfileSpec(Schema):
     )
     engine: Annotated[str, StringConstraints(max_length=256)] | None = Field(
         None, description="Engines that computed the batches, separated by commas. For information only."
+    )
+    layers: Annotated[tuple[ProfiledLayer, ...], Field(max_length=MAX_LAYERS)] | None = optional(
+        "A sample of a network's layers, from which the planner finds those that members share."
     )
     transform: ProfiledTransform | None = optional(
         "Set in the profile of an ensemble's `transforms`. `model.sha256` is then a hash of their settings, and the "

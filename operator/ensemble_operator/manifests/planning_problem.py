@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, estimate_combiner_rate, find_fusion_groups
 from ensemble_operator.manifests.row_queue import build_row_queue
+from ensemble_operator.manifests.shared_layers import add_sharing_groups
 from ensemble_operator.manifests.transforms import add_transform_stage
 from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
@@ -134,6 +136,7 @@ def build_problem(
     *,
     pairs: bool = False,
     folds: bool = False,
+    runtime_release: int = CURRENT_RELEASE,
     local_cores: int | None = None,
 ) -> Problem:
     """Build the planner's problem.
@@ -143,7 +146,8 @@ def build_problem(
         devices: The devices that the ensemble may use (see `select_usable_devices`).
         profiles: All known profiles. Batch sizes that a member does not allow are ignored.
         pairs: Whether members with `partition` may use two devices, if they have a profile for the pair.
-        folds: Whether members with the same architecture may be fused, if their profiles have fusion costs.
+        folds: Whether members that share layers or an architecture may be fused, if their profiles allow it.
+        runtime_release: The release of the runtime that serves the plan.
         local_cores: The cores of this machine, for transforms. None in a cluster, where the scheduler assigns them.
 
     Raises:
@@ -167,6 +171,7 @@ def build_problem(
         members.append(PlanMember(member.name, whole, split, loads.get(member.name, 1.0)))
     groups = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
     equalized, objective = equalize_latencies(members, groups), spec.objective
+    equalized, groups = add_sharing_groups(spec, equalized, groups, runtime_release, is_enabled=folds)
     fused = (fuse_members([member for member in equalized if member.name in names]) for names in groups)
     problem = Problem(
         tuple(devices),

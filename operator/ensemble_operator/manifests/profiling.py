@@ -27,8 +27,8 @@ from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.variants.partitioning import pair_type
-from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
-from ensemble_operator.profiles.table import dump_known_point, parse_point, parse_transform_facts
+from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
+from ensemble_operator.profiles.table import dump_known_point, parse_layers, parse_point, parse_transform_facts
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
@@ -212,6 +212,7 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
     architectures: dict[str, str] = {}
     engines: dict[tuple[str, str, str], str] = {}
     facts: dict[tuple[str, str, str], TransformFacts] = {}
+    layers: dict[tuple[str, str, str], tuple[Layer, ...]] = {}
     try:
         for record in unpack(message):
             key = (str(record["digest"]), str(record["deviceType"]), str(record["precision"]))
@@ -223,6 +224,8 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
                 engines[key] = str(record["engine"])[:256]
             if "transform" in record:
                 facts[key] = parse_transform_facts(record["transform"])
+            if "layers" in record:
+                layers[key] = parse_layers(record["layers"])
     except (KeyError, TypeError) as error:
         raise ValueError(f"no profile: {error!r}") from error
     return tuple(
@@ -233,6 +236,7 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
             architectures.get(key[0]),
             engines.get(key),
             facts.get(key),
+            layers.get(key, ()),
         )
         for key, found in points.items()
     )

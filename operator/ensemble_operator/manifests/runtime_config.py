@@ -65,6 +65,7 @@ def build_local_config(
         serving=set_transform_workers(_extend_member_timeout(spec.serving, plan), plan),
         listen=listen,
         folds=_list_fused_groups(ensemble, plan),
+        shared_layers=_list_sharing_members(plan),
         predicted_rows_per_second=_get_request_rate(plan),
         verification=spec.verification,
     )
@@ -106,6 +107,7 @@ def build_head_config(
         serving=configure_head_serving(set_transform_workers(_extend_member_timeout(spec.serving, plan), plan)),
         listen=_ALL_ADDRESSES,
         folds=_list_fused_groups(ensemble, plan),
+        shared_layers=_list_sharing_members(plan),
         predicted_rows_per_second=_get_request_rate(plan),
         under_load_requests=_compute_under_load_requests(ensemble, plan),
         verification=resolve_verification_in_pod(spec.verification),
@@ -155,6 +157,7 @@ def build_shard_config(
         ),
         listen=_ALL_ADDRESSES,
         folds=tuple(fold for fold in folds if fold[0] in present),
+        shared_layers=_list_sharing_members(plan),
         verification=resolve_verification_in_pod(spec.verification),
     )
 
@@ -190,6 +193,10 @@ def _list_fused_groups(ensemble: InferenceEnsemble, plan: Plan) -> tuple[tuple[s
     deferred = {member.name for member in spec.members if member.shadow and is_stacked(spec.inputs)}
     groups = [[name for name in group if name not in deferred] for group in plan.problem.folded]
     return split_groups_by_stage(groups, _build_combination(ensemble, plan))
+
+
+def _list_sharing_members(plan: Plan) -> tuple[str, ...] | None:
+    return tuple(name for group in plan.shared_time for name in group) or None
 
 
 def _extend_member_timeout(serving: Serving, plan: Plan) -> Serving:

@@ -44,6 +44,15 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True)
+class Layer:
+    """A layer, and the fractions of a member's time and weights that it takes with all layers that it depends on."""
+
+    digest: str
+    time: float
+    weights: float
+
+
+@dataclass(frozen=True, slots=True)
 class TransformFacts:
     """What the profile of an ensemble's transforms holds besides its points, which count items and CPU seconds."""
 
@@ -72,6 +81,10 @@ class Profile:
     """The engines that computed the batches, separated by commas, or None if unknown."""
     transform: TransformFacts | None = None
     """Set in the profile of an ensemble's transforms."""
+    layers: tuple[Layer, ...] = ()
+    """A sample of a network's layers. Models that have the same digest there can share that layer."""
+    shared_time: float = 0.0
+    """In the profile of a fused group: the fraction of its members' time that their shared layers save."""
 
     @property
     def middle(self) -> Point:

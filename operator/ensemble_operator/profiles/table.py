@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
 from ensemble_operator.api.cpu_types import to_generic_type
-from ensemble_operator.api.profile import ModelProfile, ProfiledTransform
-from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
+from ensemble_operator.api.profile import ModelProfile, ProfiledLayer, ProfiledTransform
+from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_runtime.config import Partition
 from ensemble_runtime.config.base import legacy_device_types
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
@@ -103,9 +103,12 @@ def merge_profiles(old: Profile, new: Profile) -> Profile:
     if new.transform is not None:  # its points belong to its item
         return new
     points = {point.batch_size: point for point in (*old.points, *new.points)}
-    architecture = new.architecture or old.architecture
     return replace(
-        old, points=tuple(sorted(points.values())), architecture=architecture, engine=new.engine or old.engine
+        old,
+        points=tuple(sorted(points.values())),
+        architecture=new.architecture or old.architecture,
+        engine=new.engine or old.engine,
+        layers=new.layers or old.layers,
     )
 
 
@@ -125,6 +128,16 @@ def parse_point(record: Mapping[str, Any]) -> Point:
         int(record.get("contextBytes", 0)),
         float(record.get("furtherSeconds", 0)),
     )
+
+
+def parse_layers(documents: Iterable[object]) -> tuple[Layer, ...]:
+    """Parse the `layers` of a ModelProfile, or of a record of the runtime's `profile` command.
+
+    Raises:
+        ValueError: A document is invalid.
+    """
+    parsed = map(ProfiledLayer.model_validate, documents)
+    return tuple(Layer(layer.digest, layer.time, layer.weights) for layer in parsed)
 
 
 def parse_transform_facts(document: object) -> TransformFacts:
@@ -182,6 +195,7 @@ def dump_profile_spec(profile: Profile, row_bytes: int | None) -> dict[str, Any]
         "partition": profile.partition and profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True),
         "rowBytes": row_bytes or None,
         "transform": profile.transform and dump_transform_facts(profile.transform),
+        "layers": [asdict(layer) for layer in profile.layers] or None,
         "points": [dump_manifest_point(point) for point in profile.points],
     }
     return {key: value for key, value in spec.items() if value is not None}
@@ -209,6 +223,7 @@ def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
         profile = Profile(
             digest, device_type, precision, tuple(sorted(points)), spec.partition, spec.architecture, spec.engine
         )
+        profile = replace(profile, layers=parse_layers(spec.layers or ()))
         if spec.transform is not None:
             profile = replace(profile, transform=parse_transform_facts(spec.transform))
         factors = {(device_type, digest, other.sha256): other.factor for other in spec.interference}

@@ -179,4 +179,4 @@ def _unfused_profiles(profiles: Mapping[str, Profile]) -> Iterator[tuple[str, Pr
     """Yield profiles without their fused costs, so that measuring those later keeps the cached plan valid."""
     for type_, profile in profiles.items():
         points = tuple(replace(point, further_seconds=0.0) for point in profile.points)
-        yield type_, replace(profile, points=points, architecture=None, engine=None)
+        yield type_, replace(profile, points=points, architecture=None, engine=None, layers=())

@@ -25,7 +25,7 @@ from urllib.parse import quote
 
 from pydantic import ConfigDict, Field, ValidationError
 
-from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
+from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import ProfileKey, ProfileTable, build_table, get_key, merge_profiles
 from ensemble_runtime.config import BatchSize, Partition, Schema, Sha256
 from ensemble_runtime.config.base import legacy_device_types
@@ -84,6 +84,7 @@ class _StoredProfile(_Stored):
     engine: str | None = None
     sample: str | None = None
     transform: TransformFacts | None = None
+    layers: tuple[Layer, ...] = ()
     points: tuple[_StoredPoint, ...]
     interference: dict[Sha256, float] = Field({})
 
@@ -146,6 +147,7 @@ class ProfileStore:
             architecture=profile.architecture,
             engine=profile.engine,
             transform=profile.transform,
+            layers=profile.layers,
             sample=before.sample if before and before.points else self._sample,
             host=self._get_host(profile.device_type),
             points=tuple(kept.get(point) or _StoredPoint(**asdict(point)) for point in profile.points),
@@ -194,7 +196,7 @@ class ProfileStore:
 
 def _to_profile(stored: _StoredProfile) -> Profile:
     key, points = (stored.digest, stored.device_type, stored.precision), tuple(sorted(map(_to_point, stored.points)))
-    return Profile(*key, points, stored.partition, stored.architecture, stored.engine, stored.transform)
+    return Profile(*key, points, stored.partition, stored.architecture, stored.engine, stored.transform, stored.layers)
 
 
 def _to_point(stored: _StoredPoint) -> Point:

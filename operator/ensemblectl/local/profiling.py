@@ -21,7 +21,14 @@ from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.planner.variants.partitioning import find_pair
 from ensemble_operator.profiles.profile import Profile
-from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point
+from ensemble_operator.profiles.table import (
+    ProfileRequest,
+    ProfileTable,
+    build_table,
+    dump_known_point,
+    parse_layers,
+    parse_point,
+)
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress
 from ensemble_runtime.commands.profiling import PartitionRequest
@@ -32,6 +39,7 @@ from ensemblectl.data.sample import Sample
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.models import dump_tensors
 from ensemblectl.local.profile_store import ProfileStore
+from ensemblectl.local.shared_weights import may_share_layers
 from ensemblectl.messages import note, note_if_no_tty, progress
 
 _Group = Sequence[ProfileRequest]
@@ -39,7 +47,8 @@ _Group = Sequence[ProfileRequest]
 
 def _parse_profile(want: ProfileRequest, record: MemberRecord) -> Profile:
     labels = record.get("architecture"), record.get("engine")
-    return Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
+    profile = Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
+    return replace(profile, layers=parse_layers(record.get("layers", ())))
 
 
 def _estimate_model_bytes(member: MemberSpec) -> int:
@@ -119,7 +128,8 @@ class Profiler:
         alike: dict[object, list[ProfileRequest]] = {}
         for want in wanted:
             member = self._find_member(want)
-            settings = member.model.format, can_be_fused(self.spec, member, DeviceKind.CPU)
+            fusion = can_be_fused(self.spec, member, DeviceKind.CPU), may_share_layers(self.spec, member)
+            settings = member.model.format, fusion
             is_plain = want.partition is None and not want.known
             alike.setdefault((want.device_type, want.batch_sizes, settings) if is_plain else want, []).append(want)
         return [share for requests in alike.values() for share in self._divide_by_size(requests)]
@@ -205,6 +215,7 @@ class Profiler:
             "devices": [to_runtime_device(device)],
             "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
             "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
+            "layers": quick and may_share_layers(spec, member),
             "known": [dump_known_point(point) for point in want.known],
             "peers": [to_runtime_device(other) for other in peers],
             "quick": quick,

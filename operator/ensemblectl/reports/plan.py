@@ -113,6 +113,7 @@ def render_plan_html(
     )
     remarks = [
         f"{explanation.bottleneck[0].upper()}{explanation.bottleneck[1:]}.",
+        *(f"Members {describe_shared_layers(*group)}." for group in plan.shared_time.items()),
         *(f"Members {x}." for x in describe_skipped_fusion(plan)),
     ]
     if change:
@@ -125,6 +126,12 @@ def describe_gap(plan: Plan) -> str:
     """Describe the optimality gap, and the plans that it applies to."""
     limited = " without further fusion" if describe_skipped_fusion(plan) else ""
     return f"within {plan.gap:.1%} of the best possible{limited}"
+
+
+def describe_shared_layers(members: Sequence[str], saved: float) -> str:
+    """Describe a fused group whose shared layers save a fraction of its members' time."""
+    cost = f"{len(members)} members cost as much as {len(members) * (1 - saved):.1f}"
+    return f"{', '.join(members)}: shared layers save {saved:.0%} of the time, so {cost}"
 
 
 def describe_transform(transform: TransformPlan) -> str:

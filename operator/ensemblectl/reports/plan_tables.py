@@ -19,7 +19,13 @@ from ensemble_operator.planner.variants.transforms import describe_transform_bot
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.messages import format_duration, progress
 from ensemblectl.reports.html import natural
-from ensemblectl.reports.plan import describe_gap, describe_transform, render_plan_html, render_plan_terminal
+from ensemblectl.reports.plan import (
+    describe_gap,
+    describe_shared_layers,
+    describe_transform,
+    render_plan_html,
+    render_plan_terminal,
+)
 from ensemblectl.reports.terminal import fits_stdout, has_colour, titled_table
 
 _MAX_LINES = 24
@@ -48,7 +54,10 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
     yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker per member"
     yield "gain", f"{plan.gain:.2f}x"
     for fold in plan.problem.folded:
-        yield "fused", f"{', '.join(fold)}: {len(fold)} members of one architecture"
+        if fold in plan.shared_time:
+            yield "fused", describe_shared_layers(fold, plan.shared_time[fold])
+        else:
+            yield "fused", f"{', '.join(fold)}: {len(fold)} members of one architecture"
     yield from (("fusion", reason) for reason in describe_skipped_fusion(plan))
     limit = describe_transform_bottleneck(plan) or describe_row_bottleneck(plan)
     yield "bottleneck", limit or f"device {plan.bottleneck}, member {plan.bottleneck_member}"

@@ -53,19 +53,19 @@ class PostprocessedModel(ABC):
         """Transform the outputs of one batch."""
 
 
-class PostprocessedFusedModel:
+class PostprocessedFusedModel(PostprocessedModel):
     """A fused model that applies each member's postprocessing to that member's slice of the outputs."""
 
-    def __init__(self, fused: Model, members: Sequence[Model], outputs: int) -> None:
-        """`outputs` is the number of outputs per member."""
-        self._fused, self._outputs = fused, outputs
+    def __init__(self, fused: Model, members: Sequence[Model], parts: Sequence[slice]) -> None:
+        """`parts` selects each member's outputs."""
+        super().__init__(fused)
+        self._parts = parts
         self._steps = [postprocessing_steps(member) for member in members]
 
-    def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        results = self._fused.predict(inputs)
+    def postprocess(self, results: Sequence[Array]) -> list[Array]:
         found: list[Array] = []
-        for i, steps in enumerate(self._steps):
-            own = results[i * self._outputs : (i + 1) * self._outputs]
+        for part, steps in zip(self._parts, self._steps, strict=True):
+            own = list(results[part])
             for step in steps:
                 own = step.postprocess(own)
             found += own

@@ -33,6 +33,14 @@ class BatchCost(TypedDict):
     memoryBytes: int
 
 
+class LayerRecord(TypedDict):
+    """A layer, and the fractions of a member's time and weights that it takes with all layers that it depends on."""
+
+    digest: str
+    time: float
+    weights: float
+
+
 class MemberCost(BatchCost, total=False):
     """The cost of a member's batch. `memoryBytes` excludes `baselineBytes`, which the libraries take."""
 
@@ -48,6 +56,7 @@ class MemberCost(BatchCost, total=False):
     furtherSeconds: float
     """The time per batch of each additional member of a fused group."""
     architecture: str
+    layers: list[LayerRecord]
 
 
 @final

@@ -6,6 +6,8 @@ health checks, metrics and the quorum need no special case for groups.
 
 If the rule is linear, the leader's cell also sums the members, and writes their own rows only on request.
 
+The members of a group in `RuntimeConfig.shared_layers` need not have one architecture; see `members.shared_layers`.
+
 A group may have cells on other nodes. The head then requests all its members at once, and the shard fuses them too.
 """
 
@@ -19,6 +21,9 @@ from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.stacking import is_stacked
+
+MAX_LAYERS, LAYER_DIGITS = 64, 12
+"""The most layers in a profile, and the length of their digests. They must fit into a pod's termination message."""
 
 _SMALL_SECONDS = {"CPU": 2e-3, "GPU": 1e-2}
 """The latency of the smallest batch up to which fusion may help. GPUs are launch-bound for several milliseconds."""

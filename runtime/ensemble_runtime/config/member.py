@@ -19,6 +19,7 @@ from ensemble_runtime.config.base import (
     Datatype,
     DetectionLayout,
     Link,
+    ModelFormat,
     Name,
     ObjectName,
     OutputKind,
@@ -570,6 +571,18 @@ class Member(Schema):
         """The settings that all members of a fused group must share."""
         tensors = (self.prepare and self.prepare.identity, self.level or 1, self.columns, self.returns)
         return self.model.format, self.precision, self.engines, *tensors
+
+    @property
+    def can_share_layers(self) -> bool:
+        """Whether the member's format and settings allow it to run as a part of a merged ONNX graph."""
+        has_graph = self.model.format in (ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT)
+        return has_graph and not self.dropout and self.calibration is None and self.detection is None
+
+    @property
+    def sharing_key(self) -> tuple[object, ...]:
+        """The settings that members must have in common to share layers. Unlike in `fusion_key`, outputs may differ."""
+        inputs = self.prepare and self.prepare.identity, self.level or 1, self.columns
+        return self.model.format, self.precision, self.engines, *inputs
 
     @property
     def can_quantize(self) -> bool:

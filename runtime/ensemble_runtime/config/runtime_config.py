@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
@@ -160,6 +160,9 @@ class RuntimeConfig(Schema):
     folds: tuple[tuple[Name, ...], ...] = Field(
         (), description="Fused groups: members of one architecture that run as one model, with matching cells."
     )
+    shared_layers: tuple[Name, ...] | None = optional(
+        "The members of those fused groups that run as one merged graph, in which equal layers exist once."
+    )
     predicted_rows_per_second: float | None = Field(
         None, description="The plan's predicted throughput, reported next to the observed one."
     )
@@ -281,13 +284,24 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
         ]
         if any(own != cells[0] for own in cells) or any(second for _, _, second in cells[0]):
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
-        if len({members[name].fusion_key for name in group}) > 1:
-            yield f"folds[{i}]: expected members of one format, precision, `engines`, `prepare` and `returns`"
-        if any(not members[name].can_fuse for name in group):
-            yield f"folds[{i}]: members with `columns` or `dropout` cannot be fused"
+        for message in _check_fused_settings(config, [members[name] for name in group]):
+            yield f"folds[{i}]: {message}"
         if any(set(stage) & set(group) and not set(group) <= set(stage) for stage in stages):
             yield f"folds[{i}]: its members are in different stages of the cascade"
     yield from _check_fused_shadows(config)
+
+
+def _check_fused_settings(config: RuntimeConfig, members: Sequence[Member]) -> Iterator[str]:
+    if members and members[0].name in (config.shared_layers or ()):
+        if len({member.sharing_key for member in members}) > 1:
+            yield "expected members of one format, precision, `engines`, `prepare` and `columns`"
+        if not all(member.can_share_layers for member in members):
+            yield "only ONNX and torch members without `dropout`, `calibration` and `detection` can share layers"
+        return
+    if len({member.fusion_key for member in members}) > 1:
+        yield "expected members of one format, precision, `engines`, `prepare` and `returns`"
+    if not all(member.can_fuse for member in members):
+        yield "members with `columns` or `dropout` cannot be fused"
 
 
 def _check_fused_shadows(config: RuntimeConfig) -> Iterator[str]:

@@ -132,7 +132,7 @@ class ExportedGraph(NamedTuple):
     """Whether the module returns a single tensor instead of a tuple."""
 
 
-def export_member(target: ModelTarget, *, reload: bool = False) -> ExportedGraph | None:
+def export_member(target: ModelTarget, *, reload: bool = False, checks_memory: bool = True) -> ExportedGraph | None:
     """Return the target's graph from the cache, or export it once for all engines; see `export_to_onnx`.
 
     With `reload`, the module comes from the file, and the target's model only supplies the inputs.
@@ -148,7 +148,7 @@ def export_member(target: ModelTarget, *, reload: bool = False) -> ExportedGraph
         else:
             module = shared_script(target) if has_torchscript() else model.module
         example = tuple(x.float() if x.is_floating_point() else x for x in model.example_inputs())
-        target.scratch[_ARTIFACT] = export_to_onnx(module, example, model.dynamic_axes())
+        target.scratch[_ARTIFACT] = export_to_onnx(module, example, model.dynamic_axes(), checks_memory=checks_memory)
     graph: ExportedGraph | None = target.scratch[_ARTIFACT]
     return graph
 
@@ -160,13 +160,14 @@ def store_export(target: ModelTarget) -> None:
 
 
 def export_to_onnx(
-    module: Any, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
+    module: Any, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]], *, checks_memory: bool = True
 ) -> ExportedGraph | None:
     """Export a module to ONNX.
 
     Args:
         module: An FP32 module on CPU: TorchScript, or the flat graph of an exported program.
         variable: The dynamic axes of each input.
+        checks_memory: Whether a module also counts as too large unless ample memory is free.
 
     Returns:
         None if the module is too large, has an operator whose semantics may differ in ONNX, or returns anything but
@@ -175,15 +176,14 @@ def export_to_onnx(
     Raises:
         Exception: Any error that torch raises on a module that it cannot export.
     """
+    max_bytes = _compute_max_weight_bytes(checks_memory=checks_memory)
     if isinstance(module, torch.fx.GraphModule):
-        return _export_fx_graph(module, example, variable)
+        return _export_fx_graph(module, example, variable, max_bytes)
     frozen = freeze_module(module)
     graph = frozen.graph
     constants = (node for node in graph.findAllNodes("prim::Constant") if node.hasAttribute("value"))
     weights = (node.t("value") for node in constants if node.kindOf("value") == "t")
-    if not all(map(_is_supported, graph.nodes())) or not _can_export(
-        sum(x.numel() * x.element_size() for x in weights)
-    ):
+    if not all(map(_is_supported, graph.nodes())) or sum(x.numel() * x.element_size() for x in weights) > max_bytes:
         return None
     output = next(graph.outputs()).type()
     is_single = output.kind() == _TENSOR
@@ -208,12 +208,12 @@ def export_to_onnx(
 
 
 def _export_fx_graph(
-    module: torch.fx.GraphModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
+    module: torch.fx.GraphModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]], max_bytes: int
 ) -> ExportedGraph | None:
     """Export without TorchScript, which takes several times as long."""
     graph, aten = copy.deepcopy(module.graph), torch.ops.aten
     size = sum(tensor.nbytes for tensor in module.state_dict().values())
-    if not all(map(_is_supported_fx_node, graph.nodes)) or not _can_export(size):
+    if not all(map(_is_supported_fx_node, graph.nodes)) or size > max_bytes:
         return None
     for node in graph.find_nodes(op="call_function", target=aten.embedding.default):  # see `_CHECKED_EMBEDDING`
         with graph.inserting_before(node):
@@ -243,8 +243,8 @@ def _is_supported_fx_node(node: torch.fx.Node) -> bool:
     return name.removesuffix("_") in _SUPPORTED_OPS or name in _FX_ONLY_OPS
 
 
-def _can_export(weight_bytes: int) -> bool:
-    return weight_bytes <= _MAX_WEIGHT_BYTES and _MEMORY_FACTOR * weight_bytes <= available_memory()
+def _compute_max_weight_bytes(*, checks_memory: bool) -> int:
+    return min(_MAX_WEIGHT_BYTES, available_memory() // _MEMORY_FACTOR) if checks_memory else _MAX_WEIGHT_BYTES
 
 
 class OnnxSession:

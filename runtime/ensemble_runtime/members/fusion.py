@@ -62,7 +62,8 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
     if any(inner is not outer for inner, outer in zip(stripped, group.models, strict=True)):
         read = read_outputs(group.members[0].select_outputs(group.outputs))
         fused = fuse_members(replace(group, models=stripped, outputs=read), batch_size, cache)
-        return PostprocessedFusedModel(fused, group.models, len(read))
+        parts = [slice(index * len(read), (index + 1) * len(read)) for index in range(len(group.models))]
+        return PostprocessedFusedModel(fused, group.models, parts)
     selecting = [model for model in group.models if isinstance(model, ColumnsModel)]
     if len(selecting) == len(group.models):  # they have one level, and the same `columns`
         level = replace(group, models=[model.model for model in selecting], inputs=selecting[0].given)

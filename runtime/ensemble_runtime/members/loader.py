@@ -33,7 +33,7 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.config.formats import format_info, list_format_modules
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.base import LARGE_MODEL_BYTES
+from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, ModelTarget
 from ensemble_runtime.engines.guard import pad_batches, unwrap_engine
 from ensemble_runtime.engines.openvino import explain_fp32_fallback
 from ensemble_runtime.engines.registry import open_artifacts, optimize_model
@@ -231,6 +231,28 @@ def load_cpu_reference(
         return load_member(reference, path, inputs, outputs, device, predictions, prepare, cache=cache, probes=False)
 
     return _load_on_cpu(member, path, load)
+
+
+def load_bare_reference(member: Member, files: Files, inputs: Specs, outputs: Specs) -> ModelTarget:
+    """Load the reference model of a member's file on a CPU, with the tensors between its pre- and postprocessing.
+
+    Raises:
+        EnsembleError: It cannot run on a CPU, or there is too little memory.
+    """
+    read = read_outputs(member.select_outputs(outputs))
+    read_names = {spec.name for spec in read}
+    member = member.model_copy(update={"outputs": {k: v for k, v in member.outputs.items() if k in read_names}})
+    targets = []
+
+    def load_file(loaded: Member, path: Path, inputs: Specs, outputs: Specs, device: Device) -> Model:
+        model = _load_file(loaded, path, inputs, outputs, device, cache=TuningCache(), optimize=None, adapt=None)
+        artifacts = open_artifacts(loaded, path, (*inputs, *outputs), device)
+        targets.append(ModelTarget(loaded, model, path, inputs, outputs, device, artifacts=artifacts))
+        return model
+
+    selected = ColumnSelection(member, inputs).specs
+    _load_on_cpu(member, files[0], lambda reference, cpu: _load_chain(reference, files, selected, read, cpu, load_file))
+    return targets[-1]  # a preprocessing graph is loaded first
 
 
 def _load_on_cpu(member: Member, path: Path, load: Callable[[Member, Device], _Result]) -> _Result:

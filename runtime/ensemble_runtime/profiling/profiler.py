@@ -31,12 +31,14 @@ from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, Profi
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_summing
+from ensemble_runtime.engines.base import SMALL_MODEL_BYTES
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.profiling.batches import read_sample
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.profiling.training_versions import check_training_versions
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
+from ensemble_runtime.storage.external_data import total_model_bytes
 from ensemble_runtime.util.optional_dependencies import preload
 
 logger = logging.getLogger(__name__)
@@ -54,6 +56,8 @@ _FURTHER_FOREST_SHARE = 0.25
 MAX_TURNS = 4
 _MAX_TURN_SECONDS, _MAX_TURN_BYTES = 0.02, 256 * 2**20
 """A slower or larger member evicts its own caches, so it needs no copies."""
+_MAX_TIMED_SECONDS = 2.0
+"""The operators of a slower member are not timed."""
 TIMING_KEYS: Final = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
@@ -120,7 +124,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[MemberRecord | Pro
     Yields:
         The progress and the results. A size yields a record after its first sample, and a final one unless memory runs
         out. If the request enables fusion, small members and those with large outputs yield their results again,
-        including the known sizes, with `architecture` and `furtherSeconds`.
+        including the known sizes, with `architecture` and `furtherSeconds`. A network yields one again with `layers`.
 
     Raises:
         EnsembleError: A model or a device is unusable, or the smallest batch does not fit in memory.
@@ -164,10 +168,37 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[MemberRecord | Pro
                     if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
                         seen.add(record["batchSize"])
                         yield progress | {"batchSize": sizes[len(seen)], "done": done + len(seen)}
-            if request.folds:
-                yield from _profile_fusion(subject, device, found, key)
+            yield from _profile_grouping(request, subject, device, found, key)
             done += len(sizes)
             yield progress | {"done": done}
+
+
+def _profile_grouping(
+    request: ProfileRequest,
+    subject: ProfiledMember,
+    device: Device,
+    records: Mapping[int, MemberCost],
+    key: ProfileIdentity,
+) -> Iterator[MemberRecord]:
+    """Yield the records with their fusion cost, and then one of them again with the member's layers."""
+    fused = list(_profile_fusion(subject, device, records, key)) if request.folds else []
+    yield from fused
+    if not records or not _needs_layers(request, subject):
+        return
+    from ensemble_runtime.profiling.layers import profile_layers  # lazy: imports onnx
+
+    smallest = records[min(records)]
+    is_timed = device.kind is DeviceKind.CPU and not subject.is_quick and smallest["seconds"] <= _MAX_TIMED_SECONDS
+    if layers := profile_layers(subject, device, is_timed=is_timed):
+        record: MemberRecord = fused[0] if fused else {**key, **smallest}
+        yield {**record, "layers": layers}
+
+
+def _needs_layers(request: ProfileRequest, subject: ProfiledMember) -> bool:
+    """Return whether to record a member's layers. A full profile has them for the folds that may be added later."""
+    if not subject.member.can_share_layers or (request.quick and not request.layers):
+        return False
+    return total_model_bytes(verified_path(subject.model)) >= SMALL_MODEL_BYTES
 
 
 def _profile_fusion(

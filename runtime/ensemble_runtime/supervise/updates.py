@@ -18,14 +18,14 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from multiprocessing import Pipe
 from pathlib import Path
 
 from ensemble_runtime.compare.samples import MAX_BYTES, read_samples
-from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import (
@@ -365,8 +365,7 @@ class Updater:
         models = {**current.models, **_unleased(attempt.models)}
         check_required_versions(config, models)
         cells = {index: cell for index, cell in enumerate(expanded.cells) if cell.member in attempt.loads}
-        on_cpu = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
-        needed = _LOAD_FACTOR * sum(models[cell.member].size for cell in cells.values() if cell.device in on_cpu)
+        needed = _estimate_load_bytes(current.config, config, cells.values(), models)
         if needed and needed > (free := available_memory()):
             raise OutOfMemoryError(f"the new models need about {needed >> 20} MiB, and {free >> 20} MiB are available")
         self._last_number = number = self._last_number + 1
@@ -439,3 +438,18 @@ def _list_local_cells(config: RuntimeConfig) -> list[int]:
 
 def _unleased(models: Mapping[str, FetchedModel]) -> dict[str, FetchedModel]:
     return {name: model.without_lease() for name, model in models.items()}
+
+
+def _estimate_load_bytes(
+    running: RuntimeConfig, config: RuntimeConfig, cells: Iterable[Cell], models: Mapping[str, FetchedModel]
+) -> int:
+    """Return the host memory in which cells load their models.
+
+    Of a group that shares layers, only the leader and the new files count. Its plan accounts for the other heads.
+    """
+    on_cpu = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
+    pairs = zip(running.members, config.members, strict=True)
+    unchanged = {new.name for old, new in pairs if old.model.sha256 == new.model.sha256}
+    shared = unchanged.intersection(config.shared_layers or ()) - {group[0] for group in config.folds}
+    counted = [cell.member for cell in cells if cell.device in on_cpu and cell.member not in shared]
+    return _LOAD_FACTOR * sum(models[name].size for name in counted)

@@ -193,15 +193,15 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     """Load a cell's model; for a fused group, one model that returns the outputs of all members."""
     config, cells = arena.config, arena.geometry.computed[cell]
     device = limit_device(device, (config.cells[each] for each in cells))
-    loaded = [_load_member(arena, each, device, models) for each in cells]
     members = [config.members[member] for member in list_members(arena, cell)]
+    loaded = _load_members(arena, cell, device, models)
     batch_size, cache = config.cells[cell].batch_size, arena.tuning_caches[cell]
     overlaps = arena.geometry.in_flight[cell] > 1
-    if len(cells) == 1 and device.kind is DeviceKind.GPU and config.second_device(cell) is None:
+    if len(loaded) == 1 and device.kind is DeviceKind.GPU and config.second_device(cell) is None:
         from ensemble_runtime.members.gpu_graphs import compile_blocking
 
         return compile_blocking(members[0], loaded[0], config.inputs, batch_size, cache, overlaps=overlaps)
-    if len(cells) == 1:
+    if len(loaded) == 1:
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
@@ -215,6 +215,37 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
 
         return GpuFusedModel(members, loaded, fusion_candidates(group), keep_members=group.is_small)
     return fuse_members(group, batch_size, cache)
+
+
+def _load_members(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> list[Model]:
+    """Return the model of each member that a cell computes, or one for all if they share layers."""
+    config, cells = arena.config, arena.geometry.computed[cell]
+    shares_layers = config.cells[cell].member in (config.shared_layers or ()) and len(cells) > 1
+    if shares_layers and device.kind is not DeviceKind.SIMULATED:
+        return [_load_sharing_group(arena, cell, device, models)]
+    return [_load_member(arena, each, device, models) for each in cells]
+
+
+def _load_sharing_group(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
+    """Load a group as one merged graph. A member may have been replaced by one that cannot be merged."""
+    from ensemble_runtime.members.fusion import SequentialModel
+    from ensemble_runtime.members.shared_layers import SharingGroup, load_sharing_group
+
+    config, cells = arena.config, arena.geometry.computed[cell]
+    members = [config.members[member] for member in list_members(arena, cell)]
+    files = [(verified_path(models[member.name]), verified_prepare_path(models[member.name])) for member in members]
+    group = SharingGroup(members, files, config.inputs, config.combination.to_member_outputs(config.outputs), device)
+    for each in cells:
+        arena.state[each] = LOADING
+    prepared, cache = arena.prepared.get(cell), arena.tuning_caches[cell]
+    model = load_sharing_group(group, config.combination, config.predictions, prepared, cache)
+    if model is None:
+        return SequentialModel([_load_member(arena, each, device, models) for each in cells])
+    for each in cells:
+        arena.state[each] = WARMING
+    outputs, batch_size = config.outputs * len(members), config.cells[cell].batch_size
+    warm_up(group.name, model, config.inputs, outputs, batch_size, once=device.kind is DeviceKind.CPU)
+    return model
 
 
 def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:

@@ -606,7 +606,7 @@ spec:
                         type: string
                     fuse:
                       default: true
-                      description: Fuse the member with others of the same architecture if that is faster.
+                      description: Fuse the member with others that share its layers or architecture, if faster.
                       type: boolean
                   required:
                   - name

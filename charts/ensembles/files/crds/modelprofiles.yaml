@@ -108,6 +108,33 @@ spec:
                 description: Engines that computed the batches, separated by commas. For information only.
                 maxLength: 256
                 type: string
+              layers:
+                description: A sample of a network's layers, from which the planner finds those that members share.
+                maxItems: 64
+                type: array
+                items:
+                  description: A layer of a network. Members that have the same layer compute it once, with all layers that
+                    it depends on.
+                  type: object
+                  properties:
+                    digest:
+                      description: Hash of the layer's operator, weights and inputs.
+                      pattern: ^[0-9a-f]{12}$
+                      type: string
+                    time:
+                      description: Fraction of the model's time in this layer and those it depends on.
+                      maximum: 1
+                      minimum: 0
+                      type: number
+                    weights:
+                      description: Fraction of the model's weights in those layers.
+                      maximum: 1
+                      minimum: 0
+                      type: number
+                  required:
+                  - digest
+                  - time
+                  - weights
               transform:
                 description: Set in the profile of an ensemble's `transforms`. `model.sha256` is then a hash of their settings,
                   and the points hold CPU seconds for a batch of items.

@@ -345,11 +345,14 @@ class SchedulerCache:
         self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable, *, is_fallback: bool
     ) -> Problem:
         """Return the planning problem for these device types. Unchanged inputs return the same object."""
-        inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
+        release = demand.runtime_release
+        inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached, release)
         memory = self.ensembles[demand.record.uid]
         if is_fallback not in memory.problems or memory.problems[is_fallback][0] != inputs:
             spec = with_stage_ratios(demand.spec, demand.reached)
-            problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
+            problem = build_problem(
+                spec, demand.digests, devices, table, pairs=True, folds=True, runtime_release=release
+            )
             memory.problems[is_fallback] = inputs, problem
             memory.host_memory.clear()
         return memory.problems[is_fallback][1]

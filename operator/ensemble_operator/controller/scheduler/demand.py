@@ -177,7 +177,9 @@ def add_legacy_problem(demand: Demand, devices: Sequence[Device], table: Profile
     # Without CPU among the spec's kinds, every member keeps the kinds that it declares.
     declared = spec.model_copy(update={"devices": DeviceChoice(kinds=(DeviceKind.GPU,))})
     declared = with_stage_ratios(declared, demand.reached)
-    problem = build_problem(declared, demand.digests, devices, table, pairs=True, folds=True)
+    problem = build_problem(
+        declared, demand.digests, devices, table, pairs=True, folds=True, runtime_release=demand.runtime_release
+    )
     return replace(demand, legacy_problem=problem)
 
 

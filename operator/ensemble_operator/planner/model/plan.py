@@ -169,6 +169,17 @@ class Plan:
         return costs
 
     @property
+    def shared_time(self) -> dict[tuple[str, ...], float]:
+        """For each fused group that shares layers, the fraction of its members' time that this saves."""
+        profiles = {member.name: member.profiles for member in self.problem.members}
+        fractions = {}
+        for group in self.problem.folded:
+            types = {device.type for device, member, _ in self.cells if member == group[0]}
+            if saved := min((profiles[group[0]][type_].shared_time for type_ in types), default=0.0):
+                fractions[group] = saved
+        return fractions
+
+    @property
     def price(self) -> float:
         """The hourly price of the devices in use, counting unpriced devices as 0."""
         return sum(device.price for device in self.devices)
@@ -219,6 +230,10 @@ class Plan:
         document["members"] = [member.name for member in self.problem.members]
         if self.problem.folded:
             document["folds"] = [list(group) for group in self.problem.folded]
+        if self.shared_time:
+            document["sharedLayers"] = [
+                {"members": list(group), "savedTime": round(saved, 3)} for group, saved in self.shared_time.items()
+            ]
         document["devices"] = [
             {
                 "node": device.node,

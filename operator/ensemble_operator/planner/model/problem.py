@@ -30,7 +30,7 @@ class PlanMember:
 
 @dataclass(frozen=True, slots=True)
 class Fold:
-    """A fused group: members of one architecture, and their joint cost by device type (see `variants.fusion`)."""
+    """A fused group: members that share layers or an architecture, and their joint cost by device type."""
 
     members: tuple[str, ...]
     profiles: Mapping[str, Profile]

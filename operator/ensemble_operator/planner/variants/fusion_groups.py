@@ -10,6 +10,7 @@ from itertools import pairwise
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.model.problem import Fold, PlanMember, Problem
+from ensemble_operator.planner.variants.shared_layers import share_layers
 from ensemble_operator.profiles.profile import Point, Profile
 
 Columns = Mapping[str, frozenset[tuple[str, str, int]]]
@@ -47,10 +48,15 @@ def select_members(problem: Problem, names: Collection[str]) -> list[PlanMember]
 
 
 def fuse_members(members: Sequence[PlanMember]) -> Fold | None:
-    """Return the fused group of same-architecture members, or None if no profile point gives its cost."""
+    """Return the fused group of members that share layers or an architecture, or None if its cost is unknown."""
     fused_profiles = {}
+    shares_layers = any(profile.layers for member in members for profile in member.profiles.values())
     for type_, first_profile in members[0].profiles.items():
         profiles = [member.profiles.get(type_) for member in members]
+        if shares_layers:
+            if shared := share_layers(profiles):
+                fused_profiles[type_] = shared
+            continue
         points = [_fuse_points(profiles, point.batch_size) for point in first_profile.points]
         measured = tuple(point for point in points if point is not None)
         if measured:
@@ -68,7 +74,9 @@ def is_slower_for_single_rows(problem: Problem, members: Sequence[PlanMember], g
             continue
         fused_seconds = _estimate_single_row_seconds(_list_smallest_points(groups, type_), devices)
         unfused_seconds = _estimate_single_row_seconds(_list_smallest_points(members, type_), devices)
-        if fused_seconds > unfused_seconds:
+        # Shared layers may cost as much in latency as they gain in throughput.
+        saved = min(group.profiles[type_].shared_time for group in groups if type_ in group.profiles)
+        if (1 - saved) * fused_seconds > unfused_seconds:
             return True
     return False
 
