@@ -198,6 +198,10 @@ bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and 
 bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same functions and models behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.saved $(ARGS)
 
+.PHONY: bench-shared-layers
+bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lower layers, compared with OpenVINO behind mosec
+	$(BIN)/python -m benchmarks.workloads.shared_layers $(ARGS)
+
 .PHONY: bench-records
 bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
