@@ -286,6 +286,10 @@ bench-start: bench-first-response ## The same as first-response
 bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, compared with mosec
 	$(BIN)/python -m benchmarks.workloads.first_response $(ARGS)
 
+.PHONY: bench-optimized-memory
+bench-optimized-memory: $(DEV_READY) ## Memory and first response of an optimized image ensemble, compared with another commit: [BASE=5f9acb54] (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.optimized_memory $(ARGS)
+
 bench-images: $(DEV_READY) ## Sizes of the operator and ONNX images (needs root, buildah, debootstrap)
 	$(BIN)/python -m benchmarks.cluster.images $(ARGS)
 

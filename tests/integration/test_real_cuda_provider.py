@@ -24,7 +24,7 @@ NET = """<ir_version: 9, opset_import: ["" : 17]> net (float[N,1,4,4] x) => (flo
 PRELUDE = """
 import ctypes, json, os, sys
 import numpy as np
-from ensemble_runtime.backends.onnx.model import create_session, session_options
+from ensemble_runtime.backends.onnx.provider import create_session, session_options
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.cuda import CudaContext, Stream
 

@@ -259,7 +259,7 @@ class _ActivationRecorder:
         self._statistics: dict[str, Any] = {}
 
     def attach(self, model: Any) -> Model:
-        from ensemble_runtime.backends.onnx.model import create_session, session_options
+        from ensemble_runtime.backends.onnx.provider import create_session, session_options
         from ensemble_runtime.backends.onnx.quantization import ChannelStatistics, find_layers
 
         if not read_attributes(model).runs_file:

@@ -7,6 +7,9 @@ from dataclasses import dataclass, fields
 
 from ensemble_runtime.backends.base import Model
 
+STANDBY_MODEL_BYTES = 2**24
+"""The smallest file of a model that is put on standby. A smaller one saves too little to be worth a slower fallback."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelAttributes:
@@ -22,6 +25,8 @@ class ModelAttributes:
     """The model plans its kernels again whenever the batch size changes, so that size should change rarely."""
     emulate: Callable[[], Model] | None = None
     """On a quantized engine's result: returns the quantized model in FP32 arithmetic, to verify the result against."""
+    stand_by: Callable[[], None] | None = None
+    """On a CPU: gives up speed for memory, because the model computes only samples and retries from now on."""
     reopen: Callable[[], object] | None = None
     """Restores the model's own GPU session, after a stream engine that has replaced it is discarded."""
 

@@ -30,6 +30,8 @@ _MIN_QUEUE_ROWS, _MAX_QUEUE_ROWS = 64, 8192
 MAX_TABLE_ROWS = 16_384
 """Replaces `_MAX_QUEUE_ROWS` for a table, so that a request of 10,000 records fits beside small ones."""
 
+_LARGE_ROW_BYTES = 2**24
+
 PREPROCESS_CACHE_BYTES = 128 * 2**20
 """Size of the cache of one shared preprocessing graph; see `members.preprocess_cache`."""
 
@@ -100,6 +102,11 @@ def is_table(inputs: Sequence[TensorSpec]) -> bool:
 
 def _get_row_cap(inputs: Sequence[TensorSpec]) -> int:
     return MAX_TABLE_ROWS if is_table(inputs) else _MAX_QUEUE_ROWS
+
+
+def has_large_rows(tensors: Sequence[TensorSpec]) -> bool:
+    """Return whether one row of a model's inputs and outputs fills a device alone, as a 3-D patch does."""
+    return sum(spec.row_bytes for spec in tensors if spec.fixed) >= _LARGE_ROW_BYTES
 
 
 def count_default_queue_rows(row_bytes: int, max_rows: int = _MAX_QUEUE_ROWS) -> int:

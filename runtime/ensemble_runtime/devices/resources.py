@@ -139,6 +139,11 @@ def release_memory_eagerly() -> None:
 def trim_heap() -> None:
     """Return free heap memory to the kernel. Loading a model leaves several times its size in glibc's free lists."""
     gc.collect()  # torch's graphs contain reference cycles
+    return_free_pages()
+
+
+def return_free_pages() -> None:
+    """Return the heap's free pages to the kernel."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)

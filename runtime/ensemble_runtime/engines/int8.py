@@ -59,7 +59,7 @@ class SevenBitEngine(Engine[ModelTarget, Model]):
         return tolerances.INT8.relative
 
     def build(self, target: ModelTarget) -> Model | None:
-        from ensemble_runtime.backends.onnx.model import create_session, session_options
+        from ensemble_runtime.backends.onnx.provider import create_session, session_options
         from ensemble_runtime.backends.onnx.quantization import use_integer_matmuls
 
         target.require_memory(2)
@@ -104,7 +104,7 @@ def _quantize(target: ModelTarget) -> bytes:
 
 def _emulate(target: ModelTarget) -> Model:
     """Return the INT8 graph with FP32 arithmetic. Unlike the reference, it also clips rows beyond the ranges."""
-    from ensemble_runtime.backends.onnx.model import create_session, session_options
+    from ensemble_runtime.backends.onnx.provider import create_session, session_options
 
     options = session_options(target.device)
     options.add_session_config_entry("session.disable_quant_qdq", "1")

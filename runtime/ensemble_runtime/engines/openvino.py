@@ -25,6 +25,7 @@ from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
+from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.engines.openvino_norms import split_long_sums
@@ -150,11 +151,12 @@ def compile_session(
         "ENABLE_HYPER_THREADING": True,  # the CPU set is the planner's decision
         "ENABLE_CPU_PINNING": False,
     }
+    create_session = partial(OpenVinoSession, frees_activations=has_large_rows((*target.inputs, *target.outputs)))
     if (blob := target.artifacts.read(engine)) is not None:
         # Mapped weights are shared by all cells of the member.
         content = ov.Tensor(np.frombuffer(blob, np.uint8), shared_memory=True)
         with contextlib.suppress(RuntimeError):  # OpenVINO rejects the entry, which the new compilation replaces
-            return OpenVinoSession(_core().import_model(content, "CPU", settings), content)
+            return create_session(_core().import_model(content, "CPU", settings), content)
     target.require_memory(2)
     if (source := read_source()) is None:
         return None
@@ -166,7 +168,7 @@ def compile_session(
     del source
     if compute_type == "f32":
         split_long_sums(graph, ov.opset13)
-    return OpenVinoSession(_core().compile_model(graph, "CPU", settings)) if _add_index_checks(graph) else None
+    return create_session(_core().compile_model(graph, "CPU", settings)) if _add_index_checks(graph) else None
 
 
 def _add_index_checks(graph: Any) -> bool:
@@ -199,8 +201,14 @@ def _add_index_checks(graph: Any) -> bool:
 class OpenVinoSession:
     """A compiled model with the `run` method of an ONNX Runtime session."""
 
-    def __init__(self, compiled: Any, blob: object = None) -> None:
-        """`blob` is the cache entry that the model was imported from, which must stay mapped."""
+    def __init__(self, compiled: Any, blob: object = None, *, frees_activations: bool = False) -> None:
+        """Wrap a compiled model.
+
+        Args:
+            blob: The cache entry that the model was imported from, which must stay mapped.
+            frees_activations: Free the intermediate tensors after each run, for the other folds to use.
+        """
+        self._frees_activations = frees_activations
         self._compiled, self._blob, self._request = compiled, blob, compiled.create_infer_request()
         self._wrap = import_openvino().Tensor
         self._inputs = {name: i for i, port in enumerate(compiled.inputs) for name in port.get_names()}
@@ -223,7 +231,11 @@ class OpenVinoSession:
         request.wait()
         if _BAD_INDEX in self._outputs and request.get_output_tensor(self._outputs[_BAD_INDEX]).data.any():
             raise UnsupportedBatchError("an index is out of range")
-        return [request.get_output_tensor(self._outputs[name]).data.copy() for name in names]
+        outputs = [request.get_output_tensor(self._outputs[name]).data.copy() for name in names]
+        if self._frees_activations:
+            self._request = self._compiled.create_infer_request()  # a request keeps its outputs
+            self._compiled.release_memory()
+        return outputs
 
     def store(self, target: ModelTarget, engine: str) -> None:
         """Write the compiled model to the cache, unless it came from there."""

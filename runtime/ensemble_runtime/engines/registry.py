@@ -11,18 +11,19 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.attributes import read_attributes
+from ensemble_runtime.backends.attributes import STANDBY_MODEL_BYTES, read_attributes
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import find_working_length, random_rows, summarize_error
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import ModelBenchmark, autotune
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
 from ensemble_runtime.engines.decisions import StoredDecision
-from ensemble_runtime.engines.guard import pad_batches
+from ensemble_runtime.engines.guard import GuardedModel, pad_batches
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -36,8 +37,6 @@ _VERIFIED_SHAPES = ((1, 8), (3, 5), (3, 5), (2, 8))
 """Batch sizes and variable lengths. One repeats, because JIT compilers specialize on the second call of a shape."""
 _SLOW_MODEL_SHAPES = ((1, 8), (2, 8))
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
-_LARGE_ROW_BYTES = 2**24
-"""Rows with this many bytes of inputs and outputs, such as 3-D patches, fill a device alone, and are timed alone."""
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
 
@@ -128,13 +127,27 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
         except Exception as error:  # the engine serves all the same
             logger.info("%s: cannot cache the compiled model: %s", subject, summarize_error(error))
     stored.save(choices, benchmark.scales, cache)
+    if isinstance(model, GuardedModel):
+        model.reference = _put_on_standby(target)
     return model
+
+
+def _put_on_standby(target: ModelTarget) -> Model:
+    """Return the reference model in the form that needs the least memory, now that an engine computes the batches."""
+    stand_by = read_attributes(target.model).stand_by
+    if stand_by is None or target.device.kind is not DeviceKind.CPU or target.file_bytes < STANDBY_MODEL_BYTES:
+        return target.model
+    stand_by()
+    # The activations of a whole batch would come on top of the engine's, which are all that a profile measures.
+    has_fixed_shapes = all(spec.fixed for spec in (*target.inputs, *target.outputs))
+    can_run_single_rows = has_fixed_shapes and not target.member.rows_interact
+    return FixedBatchModel(target.model, 1) if can_run_single_rows else target.model
 
 
 def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
-    has_large_rows = is_fixed and _count_fixed_bytes(target) >= _LARGE_ROW_BYTES
-    is_slow = has_large_rows or (on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES)
+    runs_rows_alone = is_fixed and has_large_rows((*target.inputs, *target.outputs))
+    is_slow = runs_rows_alone or (on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES)
     usual_sizes = _CPU_SIZES if on_cpu else _GPU_SIZES
     shapes = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
     lengths = {length: find_working_length(target.model, target.inputs, length) for length in dict(shapes).values()}
@@ -142,7 +155,7 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
         target.model,
         target.inputs,
         [(size, lengths[length]) for size, length in shapes],
-        (1,) if has_large_rows else usual_sizes,
+        (1,) if runs_rows_alone else usual_sizes,
         get_rounding_tolerance(target.member.precision, target.device.kind),
         max_seconds=_LONG_BATCH_SECONDS,
         is_slow=is_slow,
@@ -150,10 +163,6 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     )
     benchmark.uses_cpu_time = on_cpu and thread_count(target.device) == 1 and target.file_bytes >= SMALL_MODEL_BYTES
     return benchmark
-
-
-def _count_fixed_bytes(target: ModelTarget) -> int:
-    return sum(spec.row_bytes for spec in (*target.inputs, *target.outputs) if spec.fixed)
 
 
 class _MemberBenchmark(ModelBenchmark):

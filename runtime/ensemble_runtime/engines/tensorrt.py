@@ -21,7 +21,8 @@ import onnxruntime
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.onnx.model import OnnxModel, execution_providers, session_options
+from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.backends.onnx.provider import execution_providers, session_options
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
 from ensemble_runtime.engines.base import Engine, ModelTarget

@@ -17,7 +17,7 @@ import onnxruntime
 import torch
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.onnx.model import session_options
+from ensemble_runtime.backends.onnx.provider import session_options
 from ensemble_runtime.backends.torch.graph import freeze_module, has_torchscript, suppress_warnings
 from ensemble_runtime.backends.torch.model import TorchModel, load_fp32_module
 from ensemble_runtime.config import Device

@@ -26,7 +26,8 @@ from ensemble_runtime.backends.checks import (
     random_rows,
     summarize_error,
 )
-from ensemble_runtime.backends.onnx.model import OnnxModel, create_session, session_options
+from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.backends.onnx.provider import create_session, session_options
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import measure_error, measure_scales
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec

@@ -180,7 +180,7 @@ def _convolve_with_onnx(device: Device) -> float:
     import numpy as np
     from onnx import parser
 
-    from ensemble_runtime.backends.onnx.model import create_session, session_options
+    from ensemble_runtime.backends.onnx.provider import create_session, session_options
 
     # The convolution needs cuDNN, and Abs needs a kernel of ONNX Runtime's own.
     model = parser.parse_model(

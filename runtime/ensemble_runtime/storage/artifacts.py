@@ -111,6 +111,15 @@ class ArtifactCache:
         return get_model_digest(self._model)
 
 
+def unmap_pages(artifact: memoryview) -> None:
+    """Remove the pages of a result of `read` from this process's memory. Nothing may have written to them.
+
+    The view stays valid: the kernel maps its pages again when they are read.
+    """
+    assert isinstance(artifact.obj, mmap.mmap)
+    artifact.obj.madvise(mmap.MADV_DONTNEED)
+
+
 def _checksum(content: bytes | memoryview, path: Path) -> bytes:
     """Return a checksum that also covers the entry's name, so that a misplaced entry counts as damaged."""
     return zlib.crc32(content, zlib.crc32(path.name.encode())).to_bytes(_CHECKSUM_BYTES)

@@ -3,7 +3,8 @@
 The children share its pages and start in milliseconds. It serves only devices without CUDA, which does not survive a
 fork, and never runs a model itself.
 
-If it dies, the supervisor starts another, whose children share no library pages with the earlier ones.
+It also forks a spare, which replaces it if it dies. A new fork server would import the libraries again, and its
+children would share no pages with the earlier ones.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from __future__ import annotations
 import gc
 import os
 import socket
+from array import array
 from collections.abc import Callable
 from functools import partial
 
-from ensemble_runtime.supervise.processes import run_child
+from ensemble_runtime.supervise.processes import SPARE_FORK_SERVER, run_child
 from ensemble_runtime.util.optional_dependencies import preload
 
 READY = b"ready"
@@ -31,7 +33,8 @@ def run_fork_server(
     """Import the modules, then fork a worker for each role received on the channel.
 
     Args:
-        channel: A connected SOCK_SEQPACKET socket. Requests are roles; replies are "role pid".
+        channel: A connected SOCK_SEQPACKET socket. Requests are roles; replies are "role pid". A request for the
+            spare comes with the spare's channel.
         modules: Modules to preload. Import errors are left for the member that needs the module to report.
         parent: The supervisor's pid.
         run_worker: Runs the worker of a role in the forked child, and returns its exit code.
@@ -40,10 +43,21 @@ def run_fork_server(
     preload(modules, hidden)
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
+    return _serve_requests(channel, parent, run_worker)
+
+
+def _serve_requests(channel: socket.socket, parent: int, run_worker: Callable[[str], int]) -> int:
     channel.send(READY)
-    while role := channel.recv(64).decode():
-        _fork_twice(channel, role, parent, partial(run_worker, role))
-    return 0
+    while True:
+        message, descriptors, _, _ = socket.recv_fds(channel, 64, 1)
+        role = message.decode()
+        if not role:
+            return 0
+        if role == SPARE_FORK_SERVER:
+            with socket.socket(fileno=descriptors[0]) as spare_channel:
+                _fork_twice(channel, role, parent, partial(_serve_requests, spare_channel, parent, run_worker))
+        else:
+            _fork_twice(channel, role, parent, partial(run_worker, role))
 
 
 def _fork_twice(channel: socket.socket, role: str, parent: int, main: Callable[[], int]) -> None:
@@ -59,3 +73,20 @@ def _fork_twice(channel: socket.socket, role: str, parent: int, main: Callable[[
         finally:
             os._exit(0)
     os.waitpid(between, 0)
+
+
+def request_spare(channel: socket.socket) -> socket.socket:
+    """Ask a fork server to fork its spare, and return the channel to the spare.
+
+    Raises:
+        OSError: The fork server is dead, or its channel is full.
+    """
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with theirs:
+        rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [theirs.fileno()]))
+        try:
+            channel.sendmsg([SPARE_FORK_SERVER.encode()], [rights], socket.MSG_DONTWAIT)  # `send_fds` drops the flag
+        except OSError:
+            ours.close()
+            raise
+    return ours

@@ -22,6 +22,7 @@ _GATEWAY_GC_THRESHOLD = 700
 
 COMBINER, FORK_SERVER = "combiner", "forge"  # released as metric labels
 """Roles other than the gateways'. A prediction process's role is its number."""
+SPARE_FORK_SERVER = "spare-fork-server"
 _STABLE_SECONDS = 10.0
 """A process that ran for this long is restarted at once; others with exponential backoff."""
 _MAX_BACKOFF = 30.0

@@ -37,6 +37,7 @@ from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.processes import (
     COMBINER,
     FORK_SERVER,
+    SPARE_FORK_SERVER,
     ProcessRecord,
     UnannouncedExits,
     demote_crashed_engines,
@@ -183,9 +184,10 @@ class Supervisor:
         roles = [COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
         self._uses_fork_server = any(map(self._from_fork_server, processes))
         if self._uses_fork_server:
-            roles = [FORK_SERVER, *roles]
+            roles = [FORK_SERVER, *roles, SPARE_FORK_SERVER]
         self._records = {role: ProcessRecord() for role in roles}
         self._channel: socket.socket | None = None
+        self._spare_channel: socket.socket | None = None
         self._fork_server_ready = False
         self._unannounced = UnannouncedExits()
         self._unserved = False
@@ -207,6 +209,7 @@ class Supervisor:
             # The fork server's workers could not be supervised, so each worker imports its libraries itself.
             self._uses_fork_server = False
             self._records.pop(FORK_SERVER, None)
+            self._records.pop(SPARE_FORK_SERVER, None)
         wakeup, signals = socket.socketpair()
         wakeup.setblocking(False)
         signals.setblocking(False)
@@ -294,7 +297,7 @@ class Supervisor:
     def _needs_fork_server(self, role: str) -> bool:
         if not self._uses_fork_server:
             return False
-        if role in self._transform_workers:  # they share its libraries
+        if role in self._transform_workers or role == SPARE_FORK_SERVER:  # they share its libraries
             return True
         return role.isdigit() and self._from_fork_server(int(role))
 
@@ -323,7 +326,10 @@ class Supervisor:
         if not self._fork_server_ready or not self._channel or record.fork_requested:
             return
         with contextlib.suppress(OSError):
-            self._channel.send(role.encode(), socket.MSG_DONTWAIT)
+            if role == SPARE_FORK_SERVER:
+                self._spare_channel = fork_server.request_spare(self._channel)
+            else:
+                self._channel.send(role.encode(), socket.MSG_DONTWAIT)
             record.fork_requested = True
 
     def _register(self, role: str, pid: int) -> None:
@@ -332,7 +338,7 @@ class Supervisor:
             self.arena.pids[int(role)] = pid
         elif role in self._transform_workers:
             self.arena.transforms.pids[self._transform_workers[role]] = pid
-        elif role != COMBINER:  # the combiner writes its pid itself when it is ready
+        elif role not in (COMBINER, SPARE_FORK_SERVER):  # the combiner writes its pid itself when it is ready
             self.arena.service_pids[self.arena.services.index(role)] = pid
 
     def _fork(self, role: str) -> int:
@@ -457,7 +463,7 @@ class Supervisor:
             is_expected = self._stopping or self._has_dead_gateway(role)
             worker = self._transform_workers[role]
             record_transform_exit(self.arena, worker, self._records[role], status, is_expected=is_expected)
-        else:
+        elif role != SPARE_FORK_SERVER:
             self.arena.service_pids[self.arena.services.index(role)] = 0
         if role == COMBINER:
             self.arena.combiner_busy_since[0] = 0
@@ -504,6 +510,15 @@ class Supervisor:
         self._unannounced.clear()
         for record in self._records.values():
             record.fork_requested = False
+        spare_pid = self._records[SPARE_FORK_SERVER].pid
+        if spare_pid:
+            self._register(FORK_SERVER, spare_pid)
+            self._channel = self._spare_channel
+            self._records[SPARE_FORK_SERVER].pid = 0
+            self._records[SPARE_FORK_SERVER].due = 0.0
+        elif self._spare_channel is not None:  # a spare that was never announced ends with its channel
+            self._spare_channel.close()
+        self._spare_channel = None
 
     # -- supervision --------------------------------------------------------------------------------------------------
 

@@ -125,10 +125,37 @@ def test_killed_fork_server_is_replaced_and_forks_workers(serve: Serve, config: 
     assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
 
 
+def test_spare_replaces_the_fork_server_so_that_old_and_new_cells_share_its_libraries(
+    serve: Serve, config: dict[str, Any]
+) -> None:
+    server = serve(config)
+    server.address()
+
+    def find_spare() -> int | None:
+        known = {server.pid(role) for role in ("supervisor", "gateway", "combiner", "forge", "m0@cpu", "m1@cpu")}
+        others = [process for process in server.processes() if process.pid not in known]
+        # Between two forks, there is one more process.
+        is_settled = len(others) == 1 and others[0].ppid() == server.process.pid
+        return others[0].pid if is_settled else None
+
+    for _ in range(2):
+        spare = server.until(find_spare)
+        server.infer(np.ones((1, 4), "f4"))
+        _kill(server.pid("forge"))
+        server.until(lambda spare=spare: server.pid("forge") == spare)
+
+    spare, forge, cell = server.until(find_spare), server.pid("forge"), server.pid("m0@cpu")
+    with suspended(server.process.pid):
+        for pid in (forge, spare, cell):
+            _kill(pid)
+    server.until(lambda: server.pid("m0@cpu") not in (None, cell) and server.ready()[0])
+    assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
+
+
 def test_sigkill_of_supervisor_leaves_no_process(serve: Serve, config: dict[str, Any]) -> None:
     server = serve(config)
     host, port = server.address().split(":")
-    server.until(lambda: len(server.processes()) == 6)  # supervisor, gateway, combiner, fork server, two cells
+    server.until(lambda: len(server.processes()) == 7)  # supervisor, gateway, combiner, two fork servers, two cells
     server.process.send_signal(signal.SIGKILL)
     server.assert_gone()
     # A process is a zombie already when its last threads still hold its sockets.

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import ctypes
 import logging
 import secrets
-import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,6 +17,7 @@ from typing import Any
 import numpy as np
 import onnxruntime
 
+from ensemble_runtime.backends.attributes import STANDBY_MODEL_BYTES
 from ensemble_runtime.backends.base import (
     Array,
     Model,
@@ -33,7 +32,6 @@ from ensemble_runtime.backends.checks import (
     classify_errors,
     is_out_of_memory,
     random_rows,
-    summarize_error,
     synthetic_inputs,
 )
 from ensemble_runtime.backends.onnx.arena import ArenaTrimmer
@@ -44,21 +42,20 @@ from ensemble_runtime.backends.onnx.batch_axis import (
     find_batch_axes,
     probe_batch_size,
 )
-from ensemble_runtime.backends.onnx.cuda_faults import find_faulty_operator
-from ensemble_runtime.backends.onnx.saturation import create_exact_session
-from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
+from ensemble_runtime.backends.onnx.mapped_weights import MappedSession, MappedWeights
+from ensemble_runtime.backends.onnx.provider import create_session, run_options, session_options, uses_cuda
+from ensemble_runtime.backends.onnx.session import retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.config.gpu_support import GpuPlatform, format_install_command
+from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.config.tolerances import get_rounding_tolerance
-from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.devices.resources import available_memory, return_free_pages
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.storage.external_data import attach_external_data, has_bytes
+from ensemble_runtime.storage.external_data import attach_external_data, has_bytes, total_model_bytes
 
 logger = logging.getLogger(__name__)
 
-_CUDA_LIBRARIES = ("libcuda.so.1", "libcudart.so.{}", "libcublas.so.{}", "libcurand.so.10", "libcudnn.so.9")
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
     **{f"tensor({sign}int{bits})": f"{sign}int{bits}" for sign in ("u", "") for bits in (8, 16, 32, 64)},
@@ -72,6 +69,8 @@ _NUMPY_TYPES = {
 _LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...], Device]
 """The positional arguments of `OnnxModel`."""
 _PROBE_LENGTH = 8
+_WRITE_MEMORY_FACTOR = 3
+"""Storing the weights for `MappedWeights` needs about this multiple of their size."""
 _CONVOLUTIONS = ("Conv", "ConvTranspose", "FusedConv")
 _OP_TYPE_TAG = 0x22
 """In a serialized node, this byte and the name's length precede the name of the operator."""
@@ -108,12 +107,13 @@ class OnnxModel:
         self._given = member, path, inputs, outputs, device
         self._outputs = outputs
         self._run_options: Any = None
+        self._frees_activations = _frees_activations(self._given)
         self.session: Any = None
         """The ONNX Runtime session, or its replacement."""
         self._weights = weights or {}
         self._is_converted = False
         changed = self._open(changed, spins=spins)
-        if device.kind is DeviceKind.GPU and not _uses_cuda(self.session):
+        if device.kind is DeviceKind.GPU and not uses_cuda(self.session):
             self.framework = "onnx-reference"  # see `create_session`; GPU engines do not apply
         self.runs_file = changed is None
         """Whether the session runs the graph in the file, apart from `exported_batch`."""
@@ -121,7 +121,7 @@ class OnnxModel:
         """The static batch size in the file, if the session's graph has a dynamic one instead."""
         self._changed = changed if device.kind is DeviceKind.GPU else None  # for `reopen`; a graph may be large
         self._weights = self._weights if device.kind is DeviceKind.GPU else {}
-        self.plans_one_shape = _uses_cuda(self.session) and self.has_operator(*_CONVOLUTIONS)
+        self.plans_one_shape = uses_cuda(self.session) and self.has_operator(*_CONVOLUTIONS)
         """See `ModelAttributes`."""
         if any_batch and self.fixed_batch is not None:
             raise ModelInvalidError(
@@ -132,12 +132,13 @@ class OnnxModel:
     def _open(self, changed: Any, stream: int | None = None, *, spins: bool = False, graphs: bool = False) -> Any:
         """Create the session and match its tensors. Return the rewritten graph, or None if the file is used as is."""
         member, path, inputs, outputs, _ = self._given
-        load = partial(self._load_session, stream=stream, spins=spins, graphs=graphs)
+        load = partial(_load_session, self._given, self._weights, stream=stream, spins=spins, graphs=graphs)
         if changed is None and any(spec.text for spec in inputs):
             from ensemble_runtime.backends.onnx.graph import with_portable_locale
 
             changed = with_portable_locale(path)
-        self.session = load(changed)
+        is_plain_on_cpu = changed is None and not spins and self._given[4].kind is DeviceKind.CPU
+        self.session = (self._open_mapped_session() if is_plain_on_cpu else None) or load(changed)
         if _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs, _MAPS):
             from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps
 
@@ -150,7 +151,7 @@ class OnnxModel:
 
             changed = cast_graph_io(path, changed, dict.fromkeys(bf16_names, np.dtype(np.float32)))
             self.session = load(changed)
-        self._trimmer = ArenaTrimmer() if stream is None and _uses_cuda(self.session) else None
+        self._trimmer = ArenaTrimmer() if stream is None and uses_cuda(self.session) else None
         found_inputs = _match_session_tensors("inputs", self.session.get_inputs(), inputs, member.inputs)
         found_outputs = _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs)
         if stream is None:  # with a stream, the graph is cast to the manifest's types
@@ -181,25 +182,27 @@ class OnnxModel:
                 self._layout.probe_output_axes(self._run, self._cast(probe_batch))
         return changed
 
-    def _load_session(self, changed: Any, *, stream: int | None, spins: bool, graphs: bool) -> Any:
-        member, path, _, _, device = self._given
-        options, tf32 = session_options(device, spins=spins), member.precision is not Precision.FP32_STRICT
-        if graphs:  # a graph that cannot be captured raises an error, which autotuning handles
-            options.log_severity_level = 4
-        onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
-        failure = f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}"
-        with (
-            classify_errors(failure, DeviceUnavailableError, ModelInvalidError),
-            path.open("rb") as file,
-            attach_external_data(path, options),
-        ):
-            if contents := list(self._weights.values()):
-                sizes = [content.nbytes for content in contents]
-                options.add_external_initializers_from_files_in_memory(list(self._weights), contents, sizes)
-            # Opening by descriptor hides the folder, so only external data covered by the digest can be loaded.
-            model = changed.SerializeToString() if changed is not None else f"/proc/self/fd/{file.fileno()}"
-            create = partial(create_session, model, device, options, stream, tf32=tf32, graphs=graphs)
-            return retry_with_extensions(options, create)
+    def _open_mapped_session(self) -> MappedSession | None:
+        """Return a session that loads no weights until it runs, if an earlier `stand_by` has stored them."""
+        path = self._given[1]
+        mapped = MappedWeights.read(path) if _is_large_file(path) else None
+        if mapped is None:
+            return None
+        load = partial(_load_session, self._given, {}, stream=None, spins=False, graphs=False)
+        return MappedSession(mapped, load(mapped.graph), partial(load, None))
+
+    def stand_by(self) -> None:
+        """See `ModelAttributes.stand_by`."""
+        self._frees_activations = True
+        if not self.runs_file or self.exported_batch is not None:
+            return
+        path = self._given[1]
+        if not isinstance(self.session, MappedSession):
+            if _WRITE_MEMORY_FACTOR * total_model_bytes(path) <= available_memory():
+                MappedWeights.write(path)
+            self.session = self._open_mapped_session() or self.session
+        if isinstance(self.session, MappedSession):
+            self.session.stand_by()
 
     @property
     def has_plain_io(self) -> bool:
@@ -234,7 +237,7 @@ class OnnxModel:
     def run_graph(self, graph: Any, names: Sequence[str], batches: Sequence[Sequence[Array]]) -> list[Sequence[Any]]:
         """Return some outputs of a changed `copy_graph` for each batch. The model needs `reopen` afterwards."""
         self.session = None  # two sessions may not fit in memory
-        session = self._load_session(graph, stream=None, spins=False, graphs=False)
+        session = _load_session(self._given, self._weights, graph, stream=None, spins=False, graphs=False)
         return [session.run(names, dict(zip(self.input_names, self._cast(batch), strict=True))) for batch in batches]
 
     def read_graph(self) -> Any:
@@ -306,6 +309,8 @@ class OnnxModel:
         if self._trimmer is not None:
             return self._trimmer.run(self.session, self.output_names, given)
         results: Sequence[Any] = self.session.run(self.output_names, given, self._run_options)
+        if self._frees_activations:
+            return_free_pages()
         return results
 
     def _cast(self, inputs: Sequence[Array]) -> list[Array]:
@@ -315,125 +320,45 @@ class OnnxModel:
         ]
 
 
-def run_options(graph: str) -> Any:
-    """Return run options that select a CUDA graph ID; "-1" disables capture."""
-    chosen = onnxruntime.RunOptions()
-    chosen.add_run_config_entry("gpu_graph_id", graph)
-    return chosen
-
-
-def session_options(device: Device, *, spins: bool = False) -> Any:
-    """Return the session options for a device."""
-    chosen = onnxruntime.SessionOptions()
-    chosen.intra_op_num_threads = thread_count(device)
-    chosen.inter_op_num_threads = 1
-    chosen.execution_mode = onnxruntime.ExecutionMode.ORT_SEQUENTIAL
-    # On CPU every error is also raised, and length probing causes some on purpose. On a GPU some errors, such as a
-    # missing CUDA library, are only logged.
-    chosen.log_severity_level = 3 if device.kind is DeviceKind.GPU else 4
-    # The pattern is one more block for all activations, and a GPU's arena keeps the blocks of the first run beside it.
-    chosen.enable_mem_pattern = device.kind is not DeviceKind.GPU
-    # Spinning threads would take CPU time from other cells on the same cores.
-    chosen.add_session_config_entry("session.intra_op.allow_spinning", "1" if spins else "0")
-    return chosen
-
-
-def _build_cuda_error(device: Device, cause: str) -> DeviceUnavailableError:
-    remedy = format_install_command(GpuPlatform(), "onnx")
-    return DeviceUnavailableError(f"{device.name}: {cause}; {remedy}, or run `ensemblectl doctor`")
-
-
-def execution_providers(
-    device: Device, stream: int | None = None, *, tf32: bool = True, graphs: bool = False
-) -> list[Any]:
-    """Return the execution providers for a device. A GPU session gets its own stream unless one is given.
-
-    `tf32` allows TF32 matrix multiplication, and `graphs` enables CUDA graph capture.
-
-    Raises:
-        DeviceUnavailableError: The device is a GPU and this ONNX Runtime build has no CUDA support.
-    """
-    if device.kind is not DeviceKind.GPU:
-        return ["CPUExecutionProvider"]
-    if "CUDAExecutionProvider" not in onnxruntime.get_available_providers():
-        raise _build_cuda_error(device, "this ONNX Runtime has no CUDA")
-    if missing := _load_cuda_libraries():
-        raise _build_cuda_error(device, f"ONNX Runtime cannot load {', '.join(missing)}")
-    # Suppress a harmless per-session warning that the CUDA plugin is missing.
-    onnxruntime.set_default_logger_severity(3)
-    cuda = {
-        "device_id": 0,  # the process is bound to this one device
-        "gpu_mem_limit": device.memory_bytes,
-        "arena_extend_strategy": "kSameAsRequested",
-        # With cuDNN 9, EXHAUSTIVE times nothing: it selects the slower, more accurate heuristic, once per shape.
-        "cudnn_conv_algo_search": "EXHAUSTIVE" if graphs else "HEURISTIC",
-        "use_tf32": int(tf32),
-    }
-    if stream is not None:
-        cuda["user_compute_stream"] = str(stream)
-    if graphs:
-        cuda["enable_cuda_graph"] = 1
-    return [("CUDAExecutionProvider", cuda), "CPUExecutionProvider"]
-
-
-def _load_cuda_libraries() -> list[str]:
-    """Load the libraries that the CUDA provider needs, and return the missing ones, which it would only log."""
-    # CUDA and cuDNN may be installed as Python packages, outside the dynamic loader's search path.
-    with contextlib.redirect_stdout(sys.stderr):  # it prints its failures
-        onnxruntime.preload_dlls()
-    major, missing = getattr(onnxruntime, "cuda_version", "").partition(".")[0], []
-    for name in _CUDA_LIBRARIES if major else ():
-        try:
-            ctypes.CDLL(name.format(major))
-        except OSError:
-            missing.append(name.format(major))
-    return missing
-
-
-def create_session(
-    model: bytes | str,
-    device: Device,
-    chosen: Any,
-    stream: int | None = None,
-    *,
-    tf32: bool = True,
-    graphs: bool = False,
+def _load_session(
+    given: _LoadArguments, weights: Mapping[str, Array], changed: Any, *, stream: int | None, spins: bool, graphs: bool
 ) -> Any:
-    """Create a session on a device, without ONNX Runtime's silent fallback to CPU.
+    """Create a session of a model's file, of a `changed` graph, or of the serialized graph of `MappedWeights`."""
+    member, path, _, _, device = given
+    options, tf32 = session_options(device, spins=spins), member.precision is not Precision.FP32_STRICT
+    if graphs:  # a graph that cannot be captured raises an error, which autotuning handles
+        options.log_severity_level = 4
+    is_standby = isinstance(changed, bytes)
+    if is_standby or _frees_activations(given):
+        options.enable_cpu_mem_arena = options.enable_mem_pattern = False
+    onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
+    failure = f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}"
+    with (
+        classify_errors(failure, DeviceUnavailableError, ModelInvalidError),
+        path.open("rb") as file,
+        attach_external_data(path, options),
+    ):
+        if contents := list(weights.values()):
+            sizes = [content.nbytes for content in contents]
+            options.add_external_initializers_from_files_in_memory(list(weights), contents, sizes)
+        # Opening by descriptor hides the folder, so only external data covered by the digest can be loaded.
+        model = f"/proc/self/fd/{file.fileno()}" if changed is None else changed
+        model = model if isinstance(model, bytes | str) else model.SerializeToString()
+        create = partial(create_session, model, device, options, stream, tf32=tf32, graphs=graphs)
+        return retry_with_extensions(options, create)
 
-    The exception is a graph that the installed CUDA provider is known to compute wrongly. It gets a CPU session.
 
-    Args:
-        model: The serialized model, or its path.
-        tf32: Allow TF32 matrix multiplication on a GPU.
-        graphs: Enable CUDA graph capture.
+def _frees_activations(given: _LoadArguments) -> bool:
+    """Return whether a model's activations take gigabytes of host memory, which the other folds need next."""
+    _, _, inputs, outputs, device = given
+    return device.kind is DeviceKind.CPU and has_large_rows((*inputs, *outputs))
 
-    Raises:
-        DeviceUnavailableError: The device is a GPU and ONNX Runtime has no CUDA support or cannot initialize it.
-        Exception: Any other error of ONNX Runtime.
-    """
-    if device.kind is not DeviceKind.GPU:
-        return create_cpu_session(model, chosen, enable_fallback=0)
-    fault = find_faulty_operator(model)
-    if fault is not None:
-        logger.warning("%s: a graph runs on the CPU, because %s; release 1.30 or later is faster", device.name, fault)
-        return create_cpu_session(model, chosen, enable_fallback=0)
-    message = f"{device.name}: ONNX Runtime cannot start CUDA here; check that the CUDA and cuDNN versions match"
+
+def _is_large_file(path: Path) -> bool:
     try:
-        found = execution_providers(device, stream, tf32=tf32, graphs=graphs)
-        # Quantized operators that CUDA lacks run on the CPU.
-        session = create_exact_session(model, chosen, providers=found, enable_fallback=0)
-    except RuntimeError as error:  # provider errors; model errors have other classes
-        if not is_out_of_memory(error):
-            raise DeviceUnavailableError(f"{message}: {summarize_error(error)}") from error
-        raise
-    if not _uses_cuda(session):
-        raise DeviceUnavailableError(message)
-    return session
-
-
-def _uses_cuda(session: Any) -> bool:
-    return "CUDAExecutionProvider" in session.get_providers()
+        return total_model_bytes(path) >= STANDBY_MODEL_BYTES
+    except (OSError, ModelInvalidError):  # creating the session reports it
+        return False
 
 
 def _match_session_tensors(

@@ -24,7 +24,8 @@ import onnxruntime
 
 from ensemble_runtime.backends.base import Array, Model, SumTerms
 from ensemble_runtime.backends.onnx.graph import sum_name, walk_nodes
-from ensemble_runtime.backends.onnx.model import OnnxModel, run_options
+from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.backends.onnx.provider import run_options
 from ensemble_runtime.devices.cuda import Stream
 from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.cuda.memory import DeviceRows

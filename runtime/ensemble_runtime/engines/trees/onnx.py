@@ -7,7 +7,7 @@ import onnxruntime
 from onnx import helper, numpy_helper
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.onnx.model import session_options
+from ensemble_runtime.backends.onnx.provider import session_options
 from ensemble_runtime.backends.trees.model import Transform
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import ModelTarget

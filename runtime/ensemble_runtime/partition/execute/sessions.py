@@ -22,7 +22,7 @@ from onnx import helper
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.backends.onnx.graph import node_subgraphs
-from ensemble_runtime.backends.onnx.model import create_session, session_options
+from ensemble_runtime.backends.onnx.provider import create_session, session_options
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, Stream
 from ensemble_runtime.errors import DeviceUnavailableError

@@ -1,0 +1,128 @@
+"""A reference model beside an engine holds neither weights nor activations, and still computes the fallback."""
+
+from __future__ import annotations
+
+import shutil
+
+import numpy as np
+import onnx
+import onnxruntime
+import pytest
+from onnx import numpy_helper
+
+from ensemble_runtime.config import ModelFormat
+from ensemble_runtime.devices.resources import read_process_memory, trim_heap
+from ensemble_runtime.engines import autotune
+from ensemble_runtime.engines.guard import GuardedModel, unwrap_reference
+from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE
+
+MIB = 2**20
+WIDTH = 2560
+WEIGHTS = np.random.default_rng(0).random((WIDTH, WIDTH), np.float32) - 0.5
+ROWS = np.random.default_rng(1).normal(size=(3, WIDTH)).astype(np.float32)
+DENSE = f"(float[n,{WIDTH}] x) => (float[n,{WIDTH}] y) {{ h = MatMul(x, w)  y = Relu(h) }}"
+WIDENING = """(float[n,1,1024,2048] x) => (float[n,1,1024,2048] y) { h = Conv(x, w)  r = Abs(h)  y = Conv(r, v) }"""
+"""Has 64 MiB of activations in each layer."""
+
+
+def save_model(path, graph, weights, **options):
+    model = onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["": 17]> net {graph}')
+    model.graph.initializer.extend(numpy_helper.from_array(values, name) for name, values in weights.items())
+    onnx.save(model, path, **options)
+    return path
+
+
+def read_resident_bytes():
+    trim_heap()
+    return read_process_memory()["VmRSS"]
+
+
+@pytest.fixture
+def timings(monkeypatch):
+    """The seconds of the reference and of the engine."""
+    seconds = [2.0, 1.0]
+    monkeypatch.setattr(autotune, "time_calls", lambda *_: seconds)
+    return seconds
+
+
+@pytest.fixture
+def load_dense(tmp_path, loaded, spec, timings, monkeypatch):
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "cache"))
+
+    def load(**options):
+        path = tmp_path / "model"
+        if not path.exists():
+            save_model(path, DENSE, {"w": WEIGHTS}, **options)
+        return loaded(path, [spec("x", WIDTH)], [spec("y", WIDTH)], ModelFormat.ONNX)
+
+    return load
+
+
+def check_dense(model):
+    np.testing.assert_allclose(model.predict([ROWS])[0], np.maximum(ROWS @ WEIGHTS, 0), atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"save_as_external_data": True, "location": "weights"}], ids=["inline", "file"]
+)
+def test_reference_holds_no_weights_after_a_fallback(load_dense, options):
+    model = load_dense(**options)
+    reference = unwrap_reference(model)
+    check_dense(reference)
+
+    with_reference = read_resident_bytes()
+    model.reference = reference = None
+
+    assert with_reference - read_resident_bytes() < WEIGHTS.nbytes / 4
+    check_dense(model)
+
+
+def test_next_start_does_not_load_the_weights_and_survives_the_loss_of_the_cache(load_dense, tmp_path, monkeypatch):
+    load_dense()
+    sources, create = [], onnxruntime.InferenceSession
+    monkeypatch.setattr(onnxruntime, "InferenceSession", lambda *a, **k: sources.append(a[0]) or create(*a, **k))
+
+    model = load_dense()
+    shutil.rmtree(tmp_path / "cache")
+
+    with_nan = np.concatenate([ROWS, np.full((1, WIDTH), np.nan, np.float32)])  # which the engine leaves to it
+    np.testing.assert_allclose(model.predict([with_nan])[0][:-1], np.maximum(ROWS @ WEIGHTS, 0), atol=1e-3)
+    (source,) = sources
+    assert isinstance(source, bytes) and len(source) < MIB
+
+
+def test_reference_that_serves_gets_an_ordinary_session(load_dense, monkeypatch):
+    load_dense()
+    monkeypatch.setattr("ensemble_runtime.engines.openvino.is_installed", lambda: False)
+
+    model = load_dense()
+
+    assert not isinstance(model, GuardedModel)
+    check_dense(model)
+    with_model = read_resident_bytes()
+    del model
+    assert with_model - read_resident_bytes() > WEIGHTS.nbytes / 2
+
+
+def test_fallback_works_without_an_engine_cache(load_dense, monkeypatch):
+    monkeypatch.delenv(FOLDER_VARIABLE)
+    model = load_dense()
+    assert isinstance(model, GuardedModel)
+    check_dense(unwrap_reference(model))
+
+
+@pytest.mark.parametrize("has_engine", [False, True], ids=["ONNX Runtime", "OpenVINO"])
+def test_idle_model_with_large_rows_holds_no_activations(tmp_path, loaded, spec, timings, monkeypatch, has_engine):
+    if has_engine:
+        monkeypatch.setattr("ensemble_runtime.engines.openvino.SMALL_MODEL_BYTES", 0)
+    weights = {"w": np.ones((8, 1, 1, 1), np.float32), "v": np.ones((1, 8, 1, 1), np.float32)}
+    path = save_model(tmp_path / "model", WIDENING, weights)
+    model = loaded(path, [spec("x", 1, 1024, 2048)], [spec("y", 1, 1024, 2048)], ModelFormat.ONNX)
+    assert isinstance(model, GuardedModel) is has_engine
+    for _ in range(2):
+        assert (model.predict([np.full((1, 1, 1024, 2048), -1, np.float32)])[0] == 8).all()
+
+    with_model = read_resident_bytes()
+    del model
+
+    assert with_model - read_resident_bytes() < 32 * MIB
