@@ -131,13 +131,18 @@ class OnnxModel:
 
     def _open(self, changed: Any, stream: int | None = None, *, spins: bool = False, graphs: bool = False) -> Any:
         """Create the session and match its tensors. Return the rewritten graph, or None if the file is used as is."""
-        member, path, inputs, outputs, _ = self._given
+        changed = self._open_session(changed, stream, spins=spins, graphs=graphs)
+        self._match_tensors(stream)
+        return changed
+
+    def _open_session(self, changed: Any, stream: int | None, *, spins: bool, graphs: bool) -> Any:
+        member, path, inputs, outputs, device = self._given
         load = partial(_load_session, self._given, self._weights, stream=stream, spins=spins, graphs=graphs)
         if changed is None and any(spec.text for spec in inputs):
             from ensemble_runtime.backends.onnx.graph import with_portable_locale
 
             changed = with_portable_locale(path)
-        is_plain_on_cpu = changed is None and not spins and self._given[4].kind is DeviceKind.CPU
+        is_plain_on_cpu = changed is None and not spins and device.kind is DeviceKind.CPU
         self.session = (self._open_mapped_session() if is_plain_on_cpu else None) or load(changed)
         if _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs, _MAPS):
             from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps
@@ -152,6 +157,10 @@ class OnnxModel:
             changed = cast_graph_io(path, changed, dict.fromkeys(bf16_names, np.dtype(np.float32)))
             self.session = load(changed)
         self._trimmer = ArenaTrimmer() if stream is None and uses_cuda(self.session) else None
+        return changed
+
+    def _match_tensors(self, stream: int | None) -> None:
+        member, _, inputs, outputs, _ = self._given
         found_inputs = _match_session_tensors("inputs", self.session.get_inputs(), inputs, member.inputs)
         found_outputs = _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs)
         if stream is None:  # with a stream, the graph is cast to the manifest's types
@@ -173,14 +182,18 @@ class OnnxModel:
             dtype_of(spec) != wanted for spec, wanted in zip(inputs, self._input_types, strict=True)
         )
         self._structured = any(not found.type.startswith("tensor(") for found in found_outputs)
+        self._probe_layout([*found_inputs, *found_outputs], batch_axes)
+
+    def _probe_layout(self, tensors: Sequence[Any], batch_axes: Sequence[BatchAxis]) -> None:
+        """Find out whether some of the inputs and outputs are not batch-first. `batch_axes` are the inputs'."""
+        _, _, inputs, outputs, _ = self._given
         self._layout = None
-        shapes = [found.shape or None for found in (*found_inputs, *found_outputs)]
+        shapes = [found.shape or None for found in tensors]
         if any(batch_axis != 0 for batch_axis in (*batch_axes, *find_batch_axes(shapes)[len(batch_axes) :])):
             self._layout = BatchLayout(batch_axes)
             with contextlib.suppress(Exception):  # warm-up reports a model that fails
                 probe_batch = synthetic_inputs(self, inputs, probe_batch_size(inputs, outputs))
                 self._layout.probe_output_axes(self._run, self._cast(probe_batch))
-        return changed
 
     def _open_mapped_session(self) -> MappedSession | None:
         """Return a session that loads no weights until it runs, if an earlier `stand_by` has stored them."""
