@@ -323,6 +323,8 @@ def _list_parameters(command: Any) -> list[Parameter]:
         default = getattr(parameter.default, "value", parameter.default)
         shown = "" if default is None or default is False or default == "" else _format_value(default)
         allowed = f" Choices: {', '.join(f'`{choice}`' for choice in choices)}." if choices else ""
+        if parameter.metavar:  # its help lists the choices itself
+            allowed = ""
         # A pipe cannot be escaped within a code span in a way that both GitHub and MkDocs accept.
         usage = " or ".join(f"`{part}`" for part in usage.split("|"))
         description = _escape(parameter.help or "") + allowed

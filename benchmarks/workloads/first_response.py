@@ -109,7 +109,9 @@ def start_ours(case: Case, cache: str) -> Start:
     port = free_port()
     base = f"http://127.0.0.1:{port}"
     started = time.perf_counter()
-    with closing(Server([*CLI, "up", str(case.manifest), "--port", str(port)], {"XDG_CACHE_HOME": cache})) as server:
+    with closing(
+        Server([*CLI, "up", str(case.manifest), "--port", str(port), "-v"], {"XDG_CACHE_HOME": cache})
+    ) as server:
         server.first_answer(case.request(base), TIMEOUT_SECONDS)
         seconds = time.perf_counter() - started
         tuning = send_while_tuning(base, case.request(base))

@@ -13,6 +13,8 @@ class Normalization(StrEnum):
     BYTES = "0-255"
 
 
+DECLARED_GRAPH_SUFFIX = "-declared.onnx"
+"""Marks a preprocessing graph in which `--normalize` replaces what the model's files record."""
 MEAN_AND_STD = {
     Normalization.IMAGENET: ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225)),
     Normalization.INCEPTION: ((0.5, 0.5, 0.5), (0.5, 0.5, 0.5)),

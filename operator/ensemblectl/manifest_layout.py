@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 import yaml
 
@@ -33,7 +35,7 @@ def format_string(text: str) -> str:
 
 
 def lay_out_columns(text: str) -> str:
-    """Return generated YAML with each column's name beside its type, and above its examples.
+    """Return generated YAML with each column's name above its examples, and beside any type but the default.
 
     It changes the tensors in block style. ASCII stays ASCII. The text is unchanged if the comments would make it too
     large to load, which takes thousands of columns.
@@ -74,7 +76,8 @@ def _lay_out_tensor(mapping: yaml.MappingNode, *, is_ascii: bool) -> Iterator[tu
     for key, value in mapping.value[1:]:  # the first field shares its line with the dash of the list item
         items = _format_strings(value, is_ascii=is_ascii)
         if key.value == "columnTypes" and len(items) == len(names):
-            heading, *body = _format_types(names, items)
+            datatype = fields["datatype"].value if "datatype" in fields else ""
+            heading, *body = _format_types(names, items, _get_default_type(str(datatype)))
         elif key.value == "examples" and items and len(items) % len(names) == 0:
             heading, *body = _format_examples(names, items)
         else:
@@ -107,11 +110,25 @@ def _list_positions(fields: dict[str, yaml.Node]) -> list[str]:
     return [str(position) for position in range(width)] if has_several_rows else []
 
 
-def _format_types(names: Sequence[str], types: Sequence[str]) -> list[str]:
-    width = max(map(len, types))
-    lines = ["columnTypes:"]
-    for name, column_type in zip(names, types, strict=True):
-        lines.append(f"- {column_type:<{width}}  # {name}")
+def _get_default_type(datatype: str) -> str:
+    if datatype.startswith(("INT", "UINT")):
+        return "Integer"
+    return {"BYTES": "String", "BOOL": "Boolean"}.get(datatype, "Float")
+
+
+def _format_types(names: Sequence[str], types: Sequence[str], default: str) -> list[str]:
+    """Give a line to each column with another type than the default. The others share their lines."""
+    joined = f"columnTypes: [{', '.join(types)}]"
+    if set(types) == {default} and len(joined) <= WIDTH:
+        return [joined]
+    cells = [f"{column_type}," for column_type in types[:-1]] + [f"{types[-1]}]"]
+    width = max(map(len, cells))
+    lines = ["columnTypes: ["]
+    for is_default, run in groupby(range(len(types)), lambda column: types[column] == default):
+        if is_default:
+            lines += textwrap.wrap(" ".join(cells[column] for column in run), WIDTH)
+        else:
+            lines += [f"{cells[column]:<{width}}  # {names[column]}" for column in run]
     return lines
 
 

@@ -6,6 +6,7 @@ The library prints nothing. Messages go to `logger`, and progress goes to a disp
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
@@ -16,6 +17,16 @@ logger = logging.getLogger("ensemble_operator.messages")  # the name is released
 
 
 _MAX_NAMES = 8
+_MAX_GROUPED_NAMES = 3
+_SUBJECT = re.compile(r"(?P<lead>(?:member|column|skipped) )?(?P<subject>\S+?)(?P<rest>:? .*)", re.DOTALL)
+"""A message that begins with the member or the file that it is about."""
+_MEMBER_OPTION = re.compile(r"(--columns|--classes) \S+=")
+"""An option for one member, which makes otherwise equal messages differ."""
+
+
+def detail(message: str) -> None:
+    """Log a message that needs no action. Only `--verbose` shows it."""
+    logger.debug(message)
 
 
 def note(message: str) -> None:
@@ -31,6 +42,66 @@ def warn(message: str) -> None:
 def note_if_no_tty(message: str) -> None:
     """Log a status message for users who do not see a progress bar."""
     logger.info(message, extra={"is_progress": True})
+
+
+def announce(message: str) -> None:
+    """Log the result of a command at once, ahead of the notes that `summarize_messages` holds back."""
+    logger.info(message, extra={"is_result": True})
+
+
+@contextmanager
+def summarize_messages(status: str, *, verbose: bool) -> Iterator[None]:
+    """Log `status` in place of all status messages, and the notes and warnings at the end, with equal ones grouped.
+
+    With `verbose`, every message is logged at once, including the details. Errors always are.
+    """
+    held: list[logging.LogRecord] = []
+    has_logged_status = False
+
+    def hold(record: logging.LogRecord) -> bool:
+        nonlocal has_logged_status
+        if verbose or record.levelno >= logging.ERROR or getattr(record, "is_result", False):
+            return True
+        if not getattr(record, "is_progress", False):
+            held.append(record)
+            return False
+        is_first = not has_logged_status
+        has_logged_status = True
+        record.msg = status
+        return is_first
+
+    previous_level = logger.level
+    if verbose:
+        logger.setLevel(logging.DEBUG)
+    logger.addFilter(hold)
+    try:
+        yield
+    finally:
+        logger.removeFilter(hold)
+        logger.setLevel(previous_level)
+        for level in sorted({record.levelno for record in held}):
+            for message in group_messages(record.getMessage() for record in held if record.levelno == level):
+                logger.log(level, message)
+
+
+def group_messages(messages: Iterable[str]) -> list[str]:
+    """Drop repeated messages, and join those that differ only in the member or the file that they begin with."""
+    groups: dict[str | tuple[str, str], list[str]] = {}
+    for message in dict.fromkeys(messages):
+        match = _SUBJECT.fullmatch(message)
+        key = (match["lead"] or "", _MEMBER_OPTION.sub(r"\1 MEMBER=", match["rest"])) if match else message
+        groups.setdefault(key, []).append(message)
+    lines = []
+    for key, equal in groups.items():
+        lines.append(equal[0] if isinstance(key, str) or len(equal) == 1 else _join_messages(*key, equal))
+    return lines
+
+
+def _join_messages(lead: str, rest: str, messages: list[str]) -> str:
+    subjects = [_SUBJECT.sub(r"\g<subject>", message) for message in messages]
+    plural = {"member ": "members ", "column ": "columns "}.get(lead, lead)
+    has_verb = not rest.startswith((":", " ("))
+    return f"{plural}{format_names(subjects, _MAX_GROUPED_NAMES)}{': each' if has_verb else ''}{rest}"
 
 
 @contextmanager

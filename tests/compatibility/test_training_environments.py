@@ -78,7 +78,7 @@ def test_only_the_training_environment_verifies_a_model(version: str, models: Se
         rejected = run_init(checkout, [model], "--strict")
         assert rejected.returncode != 0
         assert re.search(f"{version}.*{find_version('scikit-learn')}.*--training-env", rejected.stderr), rejected.stderr
-        assert not re.search(r"(?m)^verified", rejected.stderr)
+        assert "the members match their libraries" not in rejected.stderr
         assert rejected.stderr.count("may be wrong") <= 1
         assert "InconsistentVersionWarning" not in rejected.stderr
 

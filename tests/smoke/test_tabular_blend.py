@@ -93,7 +93,7 @@ def test_init_detects_the_formats_and_columns(initialized: subprocess.CompletedP
 
 
 def test_init_verifies_every_member(initialized: subprocess.CompletedProcess[str]) -> None:
-    assert "verified xgb, lgb, cat, forest" in initialized.stderr
+    assert "4 of 4 members match" in initialized.stderr
 
 
 def test_verify_compares_every_row_of_every_member(report: dict[str, Any], rows: pd.DataFrame) -> None:

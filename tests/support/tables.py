@@ -109,7 +109,7 @@ def init_table(*arguments: object) -> ServedTable:
         mock.patch.object(scikit_learn, "run_runtime_command", run_here),
         mock.patch.object(unpacking, "run_runtime_command", run_here),
     ):
-        result = CliRunner().invoke(app, ["init", *map(str, arguments), "--no-verify"], catch_exceptions=False)
+        result = CliRunner().invoke(app, ["init", *map(str, arguments), "--no-verify", "-v"], catch_exceptions=False)
     assert result.exit_code == 0, result.stderr
     spec = load_manifest(result.stdout, folder=str(Path.cwd())).ensemble.spec
     return ServedTable(spec, " ".join(result.stderr.split()))

@@ -16,6 +16,7 @@ from ensemble_operator.api.contradiction import Path
 from ensemble_operator.api.document import Document, Fault, documents
 from ensemble_operator.api.ensemble import TO_EVALUATE, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
+from ensemble_operator.api.pasted_text import find_pasting_faults
 from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.config import ModelSource, Serving
@@ -96,7 +97,7 @@ def _read(
     except (yaml.YAMLError, ValueError) as error:
         faults.append(Fault((), str(error).replace("\n", " ")))
     if faults:
-        raise ManifestError("\n".join(_format_faults(faults, source)))
+        raise ManifestError("\n".join(_format_faults([*find_pasting_faults(text), *faults], source)))
     return ensembles, profiles
 
 

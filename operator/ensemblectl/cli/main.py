@@ -24,7 +24,10 @@ from ensemblectl.choices import (
     ScoreFormat,
     SearchPart,
 )
+from ensemblectl.cli.help import reflow_help
 from ensemblectl.cli.options import (
+    DATA_PANEL,
+    OUTPUTS_PANEL,
     AddressArgument,
     ColumnsOption,
     ContextOption,
@@ -42,6 +45,7 @@ from ensemblectl.cli.options import (
     ResizeOption,
     SampleOption,
     TrainingEnvOption,
+    VerboseOption,
     parse_assignments,
     parse_device_changes,
     parse_image_size,
@@ -49,7 +53,7 @@ from ensemblectl.cli.options import (
     parse_shapes,
 )
 from ensemblectl.cli.output import OutputFormat, check_html_path, show_messages_on_stderr
-from ensemblectl.messages import note
+from ensemblectl.messages import detail, note, summarize_messages
 
 if TYPE_CHECKING:
     from ensemble_operator.api.manifest import Manifest
@@ -62,6 +66,10 @@ _SERVE = "Serve on this machine"
 _TUNE = "Measure and tune"
 _PREDICT = "Get predictions"
 _CLUSTER = "Operate on Kubernetes"
+# The groups of options.
+_INPUTS = "Images, text and other tensors"
+_LOADING = "Loading the models"
+_IMAGE = "Runtime image"
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -85,8 +93,8 @@ def _html_option(subject: str) -> Any:
     return typer.Option(callback=check_html_path, help=f"Also write the {subject} as an HTML report with charts.")
 
 
-def _shape_option(text: str, alias: str) -> Any:
-    return typer.Option("--shape", alias, metavar="INPUT=N,N", help=text)
+def _shape_option(text: str, alias: str, panel: str | None = None) -> Any:
+    return typer.Option("--shape", alias, metavar="INPUT=N,N", help=text, rich_help_panel=panel)
 
 
 def _job_option(text: str, *names: str, **limits: Any) -> Any:
@@ -166,7 +174,12 @@ def init(
         str | None, typer.Option(metavar="NAME", help="The ensemble's name. Default: the name of the files' folder.")
     ] = None,
     rule: Annotated[
-        str, typer.Option(metavar="RULE", help="Combination rule, e.g. Mean, SoftVote, HardVote or Median.")
+        str,
+        typer.Option(
+            metavar="RULE",
+            help="Combination rule, e.g. Mean, SoftVote, HardVote or Median.",
+            rich_help_panel=OUTPUTS_PANEL,
+        ),
     ] = "Mean",
     task: Annotated[
         list[str] | None,
@@ -176,17 +189,19 @@ def init(
             "mean-variance, variance, quantiles, segmentation, detection or embedding. A detail may follow a colon, as "
             "in binary:logits or quantiles:0.1,0.5,0.9. OUTPUT=label and OUTPUT=uncertainty add a derived output, and "
             "OUTPUT=skip leaves one out. Repeatable.",
+            rich_help_panel=OUTPUTS_PANEL,
         ),
     ] = None,
     strict: Annotated[
         bool,
-        typer.Option("--strict", help="Fail instead of guessing, and with --data unless all members are verified."),
+        typer.Option("--strict", help="Fail instead of guessing, and with --data unless all members match."),
     ] = False,
     classes: Annotated[
         list[str] | None,
         typer.Option(
             metavar="[MEMBER=]A,B,...",
             help="Class names of the ensemble, or of MEMBER in that model's order. Repeatable.",
+            rich_help_panel=OUTPUTS_PANEL,
         ),
     ] = None,
     data: Annotated[
@@ -195,26 +210,36 @@ def init(
             metavar="FILE",
             help="A sample table with the input columns in training order, which gives their types, a NumPy file, or a "
             "folder of photos. The predictions for its rows are compared with those of the libraries.",
+            rich_help_panel=DATA_PANEL,
         ),
     ] = None,
     no_verify: Annotated[
-        bool, typer.Option("--no-verify", help="With --data: do not serve the ensemble to verify it.")
+        bool,
+        typer.Option(
+            "--no-verify", help="With --data: do not serve the ensemble to verify it.", rich_help_panel=DATA_PANEL
+        ),
     ] = False,
     labels: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="The target column of --data, which is not an input.")
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="The target column of --data, which is not an input.", rich_help_panel=DATA_PANEL
+        ),
     ] = None,
     columns: Annotated[
         list[str] | None,
         typer.Option(
             metavar="[MEMBER=]A,B,...",
             help="Input column names of all members, or of MEMBER, in the model's order. Repeatable.",
+            rich_help_panel=DATA_PANEL,
         ),
     ] = None,
     decimal: DecimalOption = None,
     encoding: EncodingOption = None,
     shape: Annotated[
         list[str] | None,
-        _shape_option("An input's shape without the batch axis, if no file records it; -1 is variable.", "--row-shape"),
+        _shape_option(
+            "An input's shape without the batch axis, if no file records it; -1 is variable.", "--row-shape", _INPUTS
+        ),
     ] = None,
     image: Annotated[
         str | None,
@@ -223,28 +248,42 @@ def init(
             "--image-size",
             metavar="N|any",
             help="Accept images of N x N pixels, or of any size, and preprocess them in the server.",
+            rich_help_panel=_INPUTS,
         ),
     ] = None,
     normalize: Annotated[
         Normalization | None,
         typer.Option(
             case_sensitive=False,
-            help="With --image: the pixel normalization used in training. Default: from the preprocessor_config.json "
-            "beside each model.",
+            metavar="NAME",
+            help=f"With --image: the pixel normalization used in training: {', '.join(Normalization)}. Default: from "
+            "the preprocessor_config.json beside each model.",
+            rich_help_panel=_INPUTS,
         ),
     ] = None,
     text: Annotated[
         bool,
         typer.Option(
-            "--text", help="Accept text, and tokenize it in the server with the tokenizer.json beside each model."
+            "--text",
+            help="Accept text, and tokenize it in the server with the tokenizer.json beside each model.",
+            rich_help_panel=_INPUTS,
         ),
     ] = False,
     allow_code: Annotated[
-        bool, typer.Option("--allow-code", help="Run Python members to inspect them, and set their `allowCode`.")
+        bool,
+        typer.Option(
+            "--allow-code",
+            help="Run Python members to inspect them, and set their `allowCode`.",
+            rich_help_panel=_LOADING,
+        ),
     ] = False,
     allow_pickle: Annotated[
         bool,
-        typer.Option("--allow-pickle", help="Load joblib and pickle files, which can run code, and set `allowPickle`."),
+        typer.Option(
+            "--allow-pickle",
+            help="Load joblib and pickle files, which can run code, and set `allowPickle`.",
+            rich_help_panel=_LOADING,
+        ),
     ] = False,
     model: Annotated[
         str | None,
@@ -252,16 +291,18 @@ def init(
             metavar="NAME",
             help="For an AutoGluon predictor: the model. Default: the best. For nnU-Net: the folds' checkpoint, such "
             "as checkpoint_best.pth.",
+            rich_help_panel=_LOADING,
         ),
     ] = None,
     training_env: TrainingEnvOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Generate an ensemble manifest from model files.
 
     Prints the manifest to stdout, with the members in the order given. The kind of each output comes from --task, the
-    model's metadata, the last operators of its graph, or its outputs on synthetic inputs, in that order. Every
-    decision, guess and skipped file is reported on stderr. With --image, preprocessing graphs are written next to the
-    manifest; no file is overwritten.
+    model's metadata, the last operators of its graph, or its outputs on synthetic inputs, in that order. Every guess
+    and skipped file is reported on stderr, and with --verbose every decision. With --image, preprocessing graphs are
+    written next to the manifest; no file is overwritten.
 
     [bold]Examples[/]
 
@@ -286,6 +327,7 @@ def init(
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
     from ensemblectl.data.items import is_item_data
+    from ensemblectl.guesses import record_guesses
     from ensemblectl.init.decisions import Decisions
     from ensemblectl.init.evidence import Hints
     from ensemblectl.init.generate import ImageOptions, generate_manifest, parse_rule, report_decisions
@@ -315,39 +357,42 @@ def init(
 
         use_training_environment(find_trained_models(files, allow_pickle=allow_pickle))
 
+    decisions = Decisions()
+    result = ["nothing was verified; run `ensemblectl verify MANIFEST --data ROWS`"]
+
     def verify(manifest: Manifest) -> None:
         if data is None or no_verify:
-            note("nothing was verified against the models' libraries; run `ensemblectl verify MANIFEST --data ROWS`")
             return
         from ensemblectl.verify.run import verify_new_manifest
 
-        decisions = Decisions()
         inspect = partial(compare_scales, hints, decisions)
-        verify_new_manifest(
+        result[:] = verify_new_manifest(
             manifest, data, text_format, labels, strict=strict, allow_pickle=allow_pickle, inspect_outputs=inspect
         )
         report_decisions(decisions, strict=strict)
 
     def can_reduce_decoding(manifest: Manifest) -> bool:
         if data is None or no_verify:
-            note("JPEGs are decoded in full; --data PHOTOS checks whether they can be decoded at a reduced size")
+            detail("JPEGs are decoded in full; --data PHOTOS checks whether they can be decoded at a reduced size")
             return False
         from ensemblectl.verify.run import verify_new_decoding
 
         return verify_new_decoding(manifest, data)
 
-    manifest = generate_manifest(
-        files,
-        name=name,
-        hints=hints,
-        shapes=shapes,
-        images=images,
-        text=text,
-        strict=strict,
-        verify=verify,
-        can_reduce_decoding=can_reduce_decoding,
-    )
-    sys.stdout.write(manifest)
+    with summarize_messages("importing and checking the models", verbose=verbose):
+        manifest = generate_manifest(
+            files,
+            name=name,
+            hints=hints,
+            shapes=shapes,
+            images=images,
+            text=text,
+            strict=strict,
+            verify=verify,
+            can_reduce_decoding=can_reduce_decoding,
+        )
+    note("\n".join(result))
+    sys.stdout.write(record_guesses(manifest, decisions.guesses))
 
 
 @app.command(rich_help_panel=_CREATE)
@@ -420,7 +465,7 @@ def verify(
         str | None,
         typer.Option(
             metavar="PATH|URL",
-            help="Your own predictions, a folder of masks or a running ensemble, to compare the combined output with.",
+            help="Your own predictions, in any form of `predict --save`, or a running ensemble.",
         ),
     ] = None,
     write: Annotated[
@@ -428,21 +473,30 @@ def verify(
         typer.Option("--write", help="Store a few rows beside the manifest, with which every replica checks itself."),
     ] = False,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Fail if anything is unverified, unless --expected covers the result.")
+        bool, typer.Option("--strict", help="Fail if anything is unverified or guessed, unless --expected covers it.")
     ] = False,
     allow_pickle: Annotated[
         bool,
         typer.Option("--allow-pickle", help="Compare a YOLO export with the .pt file beside it, which can run code."),
     ] = False,
     max_rows: Annotated[
-        int, typer.Option(min=1, max=1_000_000, help="Verify a random sample of this size if there are more rows.")
+        int,
+        typer.Option(
+            min=1,
+            max=1_000_000,
+            help="Verify a random sample of this size if there are more rows.",
+            rich_help_panel=DATA_PANEL,
+        ),
     ] = 1000,
     tolerance: Annotated[
         float | None,
         typer.Option(min=0, max=1, help="The largest difference that is no mismatch. Default: by precision."),
     ] = None,
     labels: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="The target column of --data, which is not an input.")
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="The target column of --data, which is not an input.", rich_help_panel=DATA_PANEL
+        ),
     ] = None,
     columns: ColumnsOption = "",
     decimal: DecimalOption = None,
@@ -451,12 +505,13 @@ def verify(
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
     training_env: TrainingEnvOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
-    """Compare the served predictions with those of each member's own library.
+    """Compare the served predictions with your own, and with those of each member's library.
 
     Serves the ensemble on this machine, and runs the same rows through pandas and `predict_proba`, or through
-    transformers. Reports each member's largest difference, the rows whose class changes, and the likely cause of a
-    mismatch, which makes the exit code 79. If a library cannot run, the exit code is 80.
+    transformers. Only --expected or the results of `save` verify the whole ensemble, and they outrank the libraries. A
+    mismatch makes the exit code 79. If a library cannot run, the exit code is 80.
 
     [bold]Examples[/]
 
@@ -478,7 +533,7 @@ def verify(
         if needs_data or not has_saved_results(read_manifest(Path(address)).ensemble.spec):
             raise typer.BadParameter("is required, except to check the results that `save` stored", param_hint="--data")
         _select_environment(Path(address), training_env)
-        show_saved_verification(Path(address), tolerance, output)
+        show_saved_verification(Path(address), tolerance, output, verbose=verbose)
         return
     if is_url and expected is None:
         raise typer.BadParameter("is required with a URL, which gives no access to the models", param_hint="--expected")
@@ -486,7 +541,8 @@ def verify(
         raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
     source = RowSource(data, _data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
     _select_environment(None if is_url else Path(address), training_env)
-    show_verification(address, VerifyOptions(source, expected, tolerance, write, strict, allow_pickle), output)
+    options = VerifyOptions(source, expected, tolerance, write, strict, allow_pickle)
+    show_verification(address, options, output, verbose=verbose)
 
 
 @app.command(rich_help_panel=_SERVE)
@@ -504,7 +560,9 @@ def up(
     watch: Annotated[
         bool, typer.Option("--watch", help="Apply changes of settings and models while serving, without a restart.")
     ] = False,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's log on stderr.")] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="Also show the plan, each step and the runtime's log.")
+    ] = False,
     data: SampleOption = None,
     columns: ColumnsOption = "",
     decimal: DecimalOption = None,
@@ -517,8 +575,8 @@ def up(
     """Serve an ensemble on this machine until Ctrl-C.
 
     Validates the manifest, fetches the models, plans, and starts the runtime. Prints example requests once the server
-    is ready, and the seconds of each stage of the start (`startupSeconds` in JSON). Uses the plan that `plan --measure`
-    cached, if there is one.
+    is ready. --verbose adds the plan and the seconds of each stage of the start (`startupSeconds` in JSON). Uses the
+    plan that `plan --measure` cached, if there is one.
 
     Members without a cached profile are measured briefly, which gives a provisional plan. `ensemblectl profile`
     measures full profiles for the next start. Members on CPUs that have not been autotuned serve on their reference
@@ -751,9 +809,12 @@ def predict(
     ],
     port: PortOption = 8000,
     rows: Annotated[int, typer.Option(min=1, max=65_536, help="Maximum rows per request.")] = 256,
-    members: Annotated[bool, typer.Option("--members", help="Also return each member's outputs.")] = False,
+    members: Annotated[
+        bool, typer.Option("--members", help="Also return each member's outputs.", rich_help_panel=OUTPUTS_PANEL)
+    ] = False,
     disagreement: Annotated[
-        bool, typer.Option("--disagreement", help="Also return the members' disagreement.")
+        bool,
+        typer.Option("--disagreement", help="Also return the members' disagreement.", rich_help_panel=OUTPUTS_PANEL),
     ] = False,
     include: IncludeOption = None,
     save: Annotated[
@@ -763,6 +824,7 @@ def predict(
             "--out",
             help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl. "
             "Masks and other results that are files need a folder.",
+            rich_help_panel=OUTPUTS_PANEL,
         ),
     ] = None,
     columns: ColumnsOption = "",
@@ -809,14 +871,25 @@ def score(
     ids: Annotated[
         list[str] | None,
         typer.Option(
-            "--id", metavar="COLUMN", help="A column to copy to the output. Repeatable. Default: row numbers."
+            "--id",
+            metavar="COLUMN",
+            help="A column to copy to the output. Repeatable. Default: row numbers.",
+            rich_help_panel=OUTPUTS_PANEL,
         ),
     ] = None,
-    members: Annotated[bool, typer.Option("--members", help="Also write each member's outputs.")] = False,
-    disagreement: Annotated[bool, typer.Option("--disagreement", help="Also write the members' disagreement.")] = False,
+    members: Annotated[
+        bool, typer.Option("--members", help="Also write each member's outputs.", rich_help_panel=OUTPUTS_PANEL)
+    ] = False,
+    disagreement: Annotated[
+        bool,
+        typer.Option("--disagreement", help="Also write the members' disagreement.", rich_help_panel=OUTPUTS_PANEL),
+    ] = False,
     include: IncludeOption = None,
     file_format: Annotated[
-        ScoreFormat, typer.Option("--format", case_sensitive=False, help="Format of the output files.")
+        ScoreFormat,
+        typer.Option(
+            "--format", case_sensitive=False, help="Format of the output files.", rich_help_panel=OUTPUTS_PANEL
+        ),
     ] = ScoreFormat.PARQUET,
     max_errors: Annotated[
         int, typer.Option(min=0, max=1_000_000, help="Stop after more than this many bad rows or corrupt images.")
@@ -1117,26 +1190,41 @@ def push(
     build_image: Annotated[
         str | None,
         typer.Option(
-            metavar="REF", help="Build an image with the versions of training, and push it to this repository."
+            metavar="REF",
+            help="Build an image with the versions of training, and push it to this repository.",
+            rich_help_panel=_IMAGE,
         ),
     ] = None,
-    image: Annotated[str | None, typer.Option(metavar="REF", help="Serve with this existing image.")] = None,
+    image: Annotated[
+        str | None, typer.Option(metavar="REF", help="Serve with this existing image.", rich_help_panel=_IMAGE)
+    ] = None,
     build_context: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Only write the image's build context, and upload nothing.")
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Only write the image's build context, and upload nothing.", rich_help_panel=_IMAGE
+        ),
     ] = None,
     builder: Annotated[
-        ImageBuilder | None, typer.Option(help="The program that builds the image. Default: the first that works.")
+        ImageBuilder | None,
+        typer.Option(help="The program that builds the image. Default: the first that works.", rich_help_panel=_IMAGE),
     ] = None,
     base_image: Annotated[
         str | None,
-        typer.Option(metavar="REF", help="A Debian-based image with the needed Python. Default: Docker Hub's python."),
+        typer.Option(
+            metavar="REF",
+            help="A Debian-based image with the needed Python. Default: Docker Hub's python.",
+            rich_help_panel=_IMAGE,
+        ),
     ] = None,
     platform: Annotated[
-        ImagePlatform | None, typer.Option(help="The platform of the cluster's nodes. Default: linux/amd64.")
+        ImagePlatform | None,
+        typer.Option(help="The platform of the cluster's nodes. Default: linux/amd64.", rich_help_panel=_IMAGE),
     ] = None,
     variant: Annotated[
         ImageVariant | None,
-        typer.Option(help="The runtime image whose packages to include. Default: the smallest that fits."),
+        typer.Option(
+            help="The runtime image whose packages to include. Default: the smallest that fits.", rich_help_panel=_IMAGE
+        ),
     ] = None,
 ) -> None:
     """Upload the local files of an ensemble, and print its manifest for a cluster.
@@ -1266,9 +1354,10 @@ def abort(name: NameArgument, namespace: NamespaceOption = None, context: Contex
 
 
 def add_cluster_commands(app: typer.Typer) -> None:
-    """Register the cluster commands, which `ensemblectl` and `kubectl ensemble` share."""
+    """Register the cluster commands, which `ensemblectl` and `kubectl ensemble` share, after all others."""
     for command in (status, inventory, explain, restart, upgrade, promote, abort):
         app.command(rich_help_panel=_CLUSTER)(command)
+    reflow_help(app)
 
 
 add_cluster_commands(app)

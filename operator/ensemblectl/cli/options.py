@@ -16,6 +16,10 @@ from ensemblectl.cli.output import OutputFormat
 
 _MAX_IMAGE_SIZE = 8192
 
+# The groups of options that several commands have in `--help`.
+DATA_PANEL = "Reading the data"
+OUTPUTS_PANEL = "Outputs"
+
 
 class PartitionGoal(StrEnum):
     """Mirror of `config.PartitionObjective`, which is too slow to import for `--help`."""
@@ -44,15 +48,31 @@ SampleOption = Annotated[
     typer.Option("--data", help="Typical rows to profile on, in any format of `predict`. Default: synthetic rows."),
 ]
 ColumnsOption = Annotated[
-    str, typer.Option(metavar="A,B,...", help="Table columns to use, in the model's order. Default: match by name.")
+    str,
+    typer.Option(
+        metavar="A,B,...",
+        help="Table columns to use, in the model's order. Default: match by name.",
+        rich_help_panel=DATA_PANEL,
+    ),
 ]
 DecimalOption = Annotated[
-    str | None, typer.Option(metavar=".|,", help="Decimal mark of a CSV or TSV file. Default: detected.")
+    str | None,
+    typer.Option(
+        metavar=".|,", help="Decimal mark of a CSV or TSV file. Default: detected.", rich_help_panel=DATA_PANEL
+    ),
 ]
-EncodingOption = Annotated[str | None, typer.Option(help="Encoding of a text file that is not Unicode, e.g. cp1252.")]
+EncodingOption = Annotated[
+    str | None,
+    typer.Option(help="Encoding of a text file that is not Unicode, e.g. cp1252.", rich_help_panel=DATA_PANEL),
+]
 PixelsOption = Annotated[
     PixelRange | None,
-    typer.Option("--pixels", case_sensitive=False, help="Pixel range of images for an ensemble with a float input."),
+    typer.Option(
+        "--pixels",
+        case_sensitive=False,
+        help="Pixel range of images for an ensemble with a float input.",
+        rich_help_panel=DATA_PANEL,
+    ),
 ]
 TrainingEnvOption = Annotated[
     bool,
@@ -61,13 +81,23 @@ TrainingEnvOption = Annotated[
         help="Run the models with the library versions of their training, in a cached environment that uv builds.",
     ),
 ]
-ResizeOption = Annotated[bool, typer.Option("--resize", help="Resize images to the ensemble's input size.")]
+ResizeOption = Annotated[
+    bool, typer.Option("--resize", help="Resize images to the ensemble's input size.", rich_help_panel=DATA_PANEL)
+]
 IncludeOption = Annotated[
     list[str] | None,
-    typer.Option(metavar="OUTPUT", help="Also return an output that is computed only on request. Repeatable."),
+    typer.Option(
+        metavar="OUTPUT",
+        help="Also return an output that is computed only on request. Repeatable.",
+        rich_help_panel=OUTPUTS_PANEL,
+    ),
 ]
+VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Also show each step, decision and comparison.")]
 PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="HTTP port of the local server.")]
-OutputOption = Annotated[OutputFormat, typer.Option("--output", "--output-format", "-o", help="Format of stdout.")]
+OutputOption = Annotated[
+    OutputFormat,
+    typer.Option("--output", "--output-format", "-o", metavar="FORMAT", help="Format of stdout: table, json or yaml."),
+]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")]
 NamespaceOption = Annotated[
     str | None, typer.Option("--namespace", "-n", help="Kubernetes namespace. Default: the context's namespace.")

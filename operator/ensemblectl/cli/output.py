@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import sys
+import textwrap
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 
+_DEFAULT_WIDTH = 80
 BAD_ROWS_EXIT_CODE = 3
 """The exit code of a command that has finished, except for bad rows."""
 
@@ -86,8 +89,23 @@ class _StderrHandler(logging.Handler):
         if repeats_progress_bar:
             return
         prefix = "warning: " if record.levelno == logging.WARNING else ""
-        sys.stderr.write(f"{prefix}{record.getMessage()}\n")
+        text = f"{prefix}{record.getMessage()}"
+        is_prose = record.levelno < logging.ERROR  # the runtime's log is passed on unchanged
+        sys.stderr.write(f"{_wrap_text(text) if is_prose and sys.stderr.isatty() else text}\n")
         sys.stderr.flush()
+
+
+def _wrap_text(text: str) -> str:
+    """Break lines between words. An indented line is a command, and stays whole so that it can be copied."""
+    wrapper = textwrap.TextWrapper(_get_stderr_width(), subsequent_indent="  ", break_on_hyphens=False)
+    wrapper.break_long_words = False
+    return "\n".join(line if line.startswith(" ") else wrapper.fill(line) for line in text.split("\n"))
+
+
+def _get_stderr_width() -> int:
+    # `shutil` measures only stdout, which `init` redirects to the manifest.
+    fallback = os.get_terminal_size(sys.stderr.fileno())
+    return shutil.get_terminal_size((fallback.columns or _DEFAULT_WIDTH, fallback.lines)).columns
 
 
 def _open_progress_bar() -> Any:

@@ -233,7 +233,7 @@ def read_progress(server: ServedModel, request_id: str) -> float | None:
 def cascade_counts(server: ServedModel) -> tuple[int, int]:
     """Return a cascade's total rows and total member evaluations since start-up; zeros without a cascade."""
     path = f"/v2/models/{quote(server.model)}/stats"
-    status, body = _get(server.base, path)
+    status, body = _send(server.base, path)
     try:
         stages = json.loads(body)["model_stats"][0].get("stages") or [] if status == HTTPStatus.OK else []
         rows = [int(stage["inference_count"]) for stage in stages]
@@ -244,7 +244,7 @@ def cascade_counts(server: ServedModel) -> tuple[int, int]:
 
 def list_tuning_members(server: ServedModel) -> list[str]:
     """Return the members whose engines the server is about to switch."""
-    status, body = _get(server.base, f"/v2/models/{quote(server.model)}/stats")
+    status, body = _send(server.base, f"/v2/models/{quote(server.model)}/stats")
     try:
         return list(json.loads(body)["model_stats"][0]["update"]["tuning"]) if status == HTTPStatus.OK else []
     except (LookupError, TypeError, ValueError):
@@ -299,13 +299,21 @@ def get_json(base: str, path: str, *, own: bool = False) -> Any:
         ServerUnreachableError: The connection failed.
         ServerRefusedError: The status is not 200, or the body is not JSON.
     """
-    status, body = _get(base, path, own=own)
+    return _parse_json(f"GET {base}{path}", *_send(base, path, own=own))
+
+
+def post_json(base: str, path: str, document: object) -> Any:
+    """POST a JSON document, and return the response; see `get_json`. Only the server limits the time."""
+    return _parse_json(f"POST {path}", *_send(base, path, json.dumps(document).encode()))
+
+
+def _parse_json(request: str, status: int, body: bytes) -> Any:
     if status != 200:
-        raise ServerRefusedError(f"GET {base}{path}: {format_http_error(status, body)}")
+        raise ServerRefusedError(f"{request}: {format_http_error(status, body)}")
     try:
         return json.loads(body)
     except ValueError as error:
-        raise ServerRefusedError(f"GET {base}{path}: the response is not JSON; is this an inference server?") from error
+        raise ServerRefusedError(f"{request}: the response is not JSON; is this an inference server?") from error
 
 
 def auth_headers() -> dict[str, str]:
@@ -323,7 +331,7 @@ def auth_headers() -> dict[str, str]:
 def is_ready(base: str, *, own: bool = False) -> bool:
     """Return whether the server is ready; `own` skips TLS verification, for a server that this process started."""
     try:
-        return _get(base, "/v2/health/ready", own=own)[0] == 200
+        return _send(base, "/v2/health/ready", own=own)[0] == 200
     except ServerUnreachableError:
         return False
 
@@ -353,16 +361,17 @@ def _only_model(base: str) -> str:
     return str(models[0])
 
 
-def _get(base: str, path: str, *, own: bool = False) -> tuple[int, bytes]:
+def _send(base: str, path: str, body: bytes | None = None, *, own: bool = False) -> tuple[int, bytes]:
     parts, headers = urlsplit(base), auth_headers()
+    timeout = _TIMEOUT_SECONDS if body is None else None
     connection: HTTPConnection
     if parts.scheme == "https":
         context = ssl._create_unverified_context() if own else None  # noqa: S323  # the server is our own child process
-        connection = HTTPSConnection(parts.netloc, timeout=_TIMEOUT_SECONDS, context=context)
+        connection = HTTPSConnection(parts.netloc, timeout=timeout, context=context)
     else:
-        connection = HTTPConnection(parts.netloc, timeout=_TIMEOUT_SECONDS)
+        connection = HTTPConnection(parts.netloc, timeout=timeout)
     try:
-        connection.request("GET", path, headers=headers)
+        connection.request("GET" if body is None else "POST", path, body, headers)
         response = connection.getresponse()
         return response.status, response.read()
     except (OSError, HTTPException) as error:

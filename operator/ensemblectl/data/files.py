@@ -207,6 +207,12 @@ def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: st
         )
 
 
+def unescape_formula(cell: str) -> str:
+    """Return the text of a cell without the quote that `save_outputs` puts before a formula."""
+    is_escaped = cell.startswith("'") and _FORMULA.match(unicodedata.normalize("NFKC", cell[1:]))
+    return cell[1:] if is_escaped else cell
+
+
 def _encode_varying_rows(values: NDArray[Any]) -> NDArray[Any]:
     has_empty_rows = 0 in values.shape[1:]
     if is_ragged(values) or has_empty_rows:

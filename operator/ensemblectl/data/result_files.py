@@ -21,6 +21,9 @@ from ensemblectl.data.readers.formats import import_pillow
 
 Arrays = Mapping[str, NDArray[Any]]
 
+TABLE_NAME = "predictions.jsonl"
+"""The file beside the large results that holds the other outputs."""
+
 
 def list_large_outputs(
     server: ServedModel, requested: Sequence[str], *, are_items_files: bool, is_table: bool = False

@@ -279,7 +279,8 @@ def _infer_from_others(tensor: TensorSignature, index: int, count: int, others: 
     if not candidates:
         raise ModelInvalidError(
             f"the file does not record the shape of input '{tensor.name}'; give it without the batch axis, "
-            f"e.g. --shape {tensor.name}=3,224,224, or pass --data ROWS.npy"
+            f"as in --shape {tensor.name}=N,N, or pass --data ROWS.npy; if the input is not a tensor, serve the model "
+            "as a Python member"
         )
     source = candidates[0]
     return tensor.model_copy(update={"shape": (-1, *(source.shape or ())[1:]), "datatype": source.datatype})

@@ -141,7 +141,8 @@ def _make_custom_examples(job: ExportJob, model: Any) -> list[Tensors]:
     if not shapes:
         name = next(iter(inspect.signature(model.forward).parameters), "x")
         raise ManifestError(
-            f"the input shape is unknown; give it without the batch axis, e.g. --shape {name}=3,224,224"
+            f"the shape of input '{name}' is unknown; give it without the batch axis, as in --shape {name}=N,N, or if "
+            "the input is not a tensor, serve the model as a Python member"
         )
     integers = {name: x.dtype for name, x in example.items() if not x.is_floating_point()}
     return make_examples(shapes, dict.fromkeys(TOKEN_TENSORS, torch.int64) | integers)

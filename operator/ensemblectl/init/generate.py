@@ -28,6 +28,7 @@ from ensemble_runtime.util.filesystems import is_bucket_uri
 from ensemble_runtime.versions.pins import Pins, restore_versions
 from ensemblectl.choices import Normalization
 from ensemblectl.describe.commands import DESCRIBE, RESOLVE
+from ensemblectl.guesses import record_guesses
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
@@ -49,7 +50,7 @@ from ensemblectl.integration_registry import load_hook
 from ensemblectl.local.models import fetch_digests
 from ensemblectl.local.training.requirements import TrainedModel
 from ensemblectl.local.training.selection import warn_about_models, warn_about_versions
-from ensemblectl.messages import format_names, note, progress
+from ensemblectl.messages import detail, format_names, group_messages, note, progress, warn
 
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
@@ -57,11 +58,11 @@ _GENERIC_FOLDER = re.compile(
 """Folder names that do not describe the models in them."""
 
 
-def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
+def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], Decisions]:
     """Replace each Triton or MLflow model, and each bucket, OCI or Hub URI with its files, and print its notes.
 
     Returns:
-        The files, and the guesses that the resolution made.
+        The files, and what the resolution has guessed or left out.
 
     Raises:
         EnsembleError: A source is unreadable or invalid, or one that an argument names has no usable model.
@@ -69,7 +70,7 @@ def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[s
     sources = [file.source for file in files if file.source]
     records = dict(zip(sources, run_runtime_command(RESOLVE, None, "--", *sources) if sources else (), strict=True))
     found: list[ModelFile] = []
-    guesses: list[str] = []
+    decisions = Decisions()
     for file in files:
         if file.source is None:
             found.append(file)
@@ -77,8 +78,8 @@ def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[s
         models = records[file.source]
         found += _list_source_files(file, models, earlier=found)
         for model in models:
-            guesses += model.guesses
-    return found, guesses
+            (decisions.guesses if model.file else decisions.omissions).extend(model.guesses)
+    return found, decisions
 
 
 def _list_source_files(
@@ -211,9 +212,9 @@ def generate_manifest(
         write_graphs(draft.graphs, folder)
         warn_about_versions(loaded.ensemble.spec)
         verify(loaded)
-        if shrinks_photos(loaded.ensemble.spec) and can_reduce_decoding(loaded):
-            return enable_reduced_decoding(draft.text, loaded.ensemble.spec)
-    return draft.text
+        reduces_decoding = shrinks_photos(loaded.ensemble.spec) and can_reduce_decoding(loaded)
+    manifest = enable_reduced_decoding(draft.text, loaded.ensemble.spec) if reduces_decoding else draft.text
+    return record_guesses(manifest, group_messages(draft.decisions.guesses))
 
 
 @dataclass(frozen=True)
@@ -261,7 +262,7 @@ def _infer_manifest(
     """Inspect model files, and render the manifest that their evidence supports."""
     imported = imports.members or ImportedMembers(files=())
     hints = imported.hints or hints
-    files, models, source_guesses = _collect_models(imports, shapes, text, hints)
+    files, models, of_sources = _collect_models(imports, shapes, text, hints)
     versions = [
         restore_versions(model.signature.trained_with, imports.original_versions.get(file.path, ()))
         for file, model in zip(files, models, strict=True)
@@ -283,7 +284,9 @@ def _infer_manifest(
 
     decisions = signature.decisions
     decisions.notes[:0] = imports.decisions.notes
-    decisions.guesses += [*imports.decisions.guesses, *source_guesses]
+    decisions.details[:0] = imports.decisions.details
+    decisions.guesses += [*imports.decisions.guesses, *of_sources.guesses]
+    decisions.omissions += of_sources.omissions
     _report_file_findings(files, models, hints, decisions, has_image_input=bool(images or graphs))
 
     members = _build_members(files, models, signature, graphs, truncations, folder, versions)
@@ -297,38 +300,47 @@ def _infer_manifest(
 
 
 def report_decisions(decisions: Decisions, *, strict: bool) -> None:
-    """Log the notes and the guesses.
+    """Log the decisions, with equal ones grouped.
 
     Raises:
-        ModelInvalidError: There is a guess, and `strict` forbids it.
+        ModelInvalidError: There is a guess or an omission, and `strict` forbids it.
     """
-    if strict and decisions.guesses:
-        raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
+    guesses = group_messages(decisions.guesses)
+    if strict and (guesses or decisions.omissions):
+        lines = [f"--strict forbids this omission: {omission}" for omission in decisions.omissions]
+        lines += [f"--strict forbids this guess: {guess}" for guess in guesses]
+        raise ModelInvalidError("\n".join(lines))
+    for line in decisions.details:
+        detail(line)
     for line in decisions.notes:
         note(line)
-    for guess in decisions.guesses:
+    for omission in decisions.omissions:
+        warn(omission)
+    for guess in guesses:
         note(f"WARNING: this is a guess: {guess}")
 
 
 def _collect_models(
     imports: Imports, shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
-) -> tuple[list[ModelFile], list[InspectedModel], list[str]]:
-    """Return the usable files, their named descriptions, and the guesses about their sources and folders."""
+) -> tuple[list[ModelFile], list[InspectedModel], Decisions]:
+    """Return the usable files, their named descriptions, and the decisions about their sources and folders."""
     files, skipped = find_model_files(imports.arguments)
     report_skipped(skipped)
-    files, guesses = resolve_sources(files)
+    files, decisions = resolve_sources(files)
     if len(files) > MAX_MEMBERS:
         raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
     inspected = list(_inspect_models(files, shapes, text, hints)) if files else []
     if not inspected:
-        raise ModelInvalidError("; ".join(["none of these files is a usable model", *guesses]))
+        raise ModelInvalidError(
+            "; ".join(["none of these files is a usable model", *decisions.omissions, *decisions.guesses])
+        )
     members = [file for file, _ in inspected]
     unused = [file for file in files if file not in members]
-    guesses += list_unused_objects([*map(ModelFile, imports.sources), *members], unused, skipped, hints)
+    decisions.guesses += list_unused_objects([*map(ModelFile, imports.sources), *members], unused, skipped, hints)
     files = members
     names = derive_member_names(list(map(_naming_path, files)))
     models = [model.model_copy(update={"name": name}) for (_, model), name in zip(inspected, names, strict=True)]
-    return files, models, guesses
+    return files, models, decisions
 
 
 def _build_members(

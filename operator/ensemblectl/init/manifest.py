@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_runtime.config import Precision, Predictions, TensorSpec, Truncation
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.rules import DEFAULT_RULE
+from ensemble_runtime.config.rules import DEFAULT_RULE, rule_traits
 from ensemblectl.init.defaults import omit_defaults
 from ensemblectl.init.signature import EnsembleSignature, MemberOverrides
 from ensemblectl.init.tensors import EnsembleTensor
@@ -52,14 +52,18 @@ def render_manifest(
         *_transform_lines(signature.transforms),
         _with_comment("  members:", _architecture_comment(groups, len(members))),
         *(line for member in members for line in _member_lines(member)),
-        *_combination_lines(signature, rule),
+        *_combination_lines(signature, rule, len(members)),
     ]
     return lay_out_columns("\n".join(lines) + "\n")
 
 
 def render_spec(name: str, spec: Mapping[str, object]) -> str:
-    """Return the manifest of a complete `spec` as YAML, without its defaults."""
-    lines = [*_header_lines(name), *_mapping_lines(omit_defaults(spec), "  ")]
+    """Return the manifest of a complete `spec` as YAML, without its defaults, except for the rule."""
+    concise = omit_defaults(spec)
+    combination = concise.get("combination", {})
+    if "members" in concise and isinstance(combination, Mapping):  # otherwise validation reports the error
+        concise["combination"] = {"rule": DEFAULT_RULE, **combination}
+    lines = [*_header_lines(name), *_mapping_lines(concise, "  ")]
     return lay_out_columns("\n".join(lines) + "\n")
 
 
@@ -115,10 +119,8 @@ def _transform_lines(transforms: Sequence[Mapping[str, object]]) -> list[str]:
 def _architecture_comment(counts: Sequence[int], members: int) -> str:
     if not counts:
         return ""
-    *others, last = map(str, counts)
-    listed = f"{', '.join(others)} and {last}" if others else last
-    total = "" if sum(counts) == members else f" of {members}"
-    return f"{listed}{total} share an architecture{' each' if others else ''}"
+    architectures = len(counts) + members - sum(counts)
+    return f"{members} models with {architectures} architecture{'s' * (architectures > 1)}"
 
 
 def _tensor_lines(tensors: Sequence[EnsembleTensor]) -> Iterator[str]:
@@ -177,16 +179,19 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
             yield from _block_lines(key, value, "      ")
 
 
-def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]:
-    """Yield the `combination` section, unless all its fields have their defaults."""
+def _combination_lines(signature: EnsembleSignature, rule: str, members: int) -> Iterator[str]:
+    """Yield the `combination` section. It always has the rule, with a comment on where weights go."""
     fields = dict(signature.combination)
-    if rule != DEFAULT_RULE:
-        fields["rule"] = rule
+    inferred_rule = fields.pop("rule", rule)
+    rule = str(inferred_rule if rule == DEFAULT_RULE else rule)
     if signature.predictions is not Predictions.PROBABILITIES:
         fields["predictions"] = signature.predictions.value
-    if fields:
-        yield "  combination:"
-        yield from _mapping_lines(fields, "    ")
+    traits = rule_traits(rule)
+    weighted_rule = rule if traits.weighted else traits.weighted_variant
+    comment = f"{weighted_rule} uses each member's `weight`" if weighted_rule and members > 1 else ""
+    yield "  combination:"
+    yield _with_comment(f"    rule: {format_string(rule)}", comment)
+    yield from _mapping_lines(fields, "    ")
 
 
 def _format_digest(digest: str) -> str:

@@ -26,6 +26,7 @@ from ensemble_operator.manifests.planning_problem import (
     select_usable_devices,
 )
 from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.manifests.transforms import find_transform_profile, format_transform_name
 from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.table import InterferenceKey, ProfileTable, parse_model_profiles
@@ -121,6 +122,8 @@ class PlanningInput:
     """Whether quick profiles stand in for full ones."""
     local_cores: int | None = None
     """With transforms: the cores of this machine."""
+    has_synthetic_profiles: bool = False
+    """Whether members have just been profiled on synthetic rows."""
 
     @property
     def problem(self) -> Problem:
@@ -144,7 +147,6 @@ def prepare_planning(
     to_evaluate: bool = False,
     quick: bool = False,
     data: SampleFile | None = None,
-    advises: bool = True,
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
@@ -158,7 +160,6 @@ def prepare_planning(
         to_evaluate: See `load_manifest`.
         quick: Use quick profiles for members that have none. They are cached separately.
         data: The rows to profile on. Cached profiles of other rows are replaced.
-        advises: Whether to recommend `data` after profiling on synthetic rows.
 
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
@@ -176,10 +177,7 @@ def prepare_planning(
     spec = apply_length_limits(spec, digests, physical)
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
     sample = read_sample(ensemble, data) if data else None
-    advises &= sample is None
-    profile_on = partial(
-        _profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick, advises=advises
-    )
+    profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
         transforms = _profile_transforms(ensemble, stated, data, refresh=refresh)
         profile_on = partial(_add_transforms, profile_on, transforms)
@@ -246,7 +244,6 @@ def _profile_devices(
     *,
     refresh: bool,
     quick: bool,
-    advises: bool,
 ) -> PlanningInput:
     """Load or measure the profiles that are not stated; see `prepare_planning`."""
     spec, physical = ensemble.spec, [device for device in devices if device.kind in _PHYSICAL_KINDS]
@@ -271,19 +268,23 @@ def _profile_devices(
     measured = replace(profiler, store=quick_store).measure_all(unestimated, quick=True)
     measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
     check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
-    if advises and unknown:
-        _advise_real_rows(spec)
     profiles = estimates.merge(cached).merge(measured).merge(stated)
-    return PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
+    prepared = PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
+    return replace(prepared, has_synthetic_profiles=bool(unknown) and sample is None)
 
 
-def _advise_real_rows(spec: EnsembleSpec) -> None:
+def advise_real_rows(prepared: PlanningInput) -> None:
     """Log a note if the cost of a row may depend on its values. An ONNX file may hold trees, or take token IDs."""
+    spec = prepared.ensemble.spec
+    profile = find_transform_profile(spec, prepared.profiles) if spec.transforms else None
+    facts = profile.transform if profile else None
+    if facts is not None and facts.rows is None:
+        note(f"the plan leaves out transform {format_transform_name(spec)}, as {facts.item}; profile with --data")
     has_text = any(tensor.text for tensor in spec.inputs)
     has_tabular_member = any(format_info(member.model.format).is_tabular for member in spec.members)
     has_images = any(len(tensor.shape) >= 2 for tensor in spec.inputs)
-    if has_text or has_tabular_member or not has_images:
-        note("the inputs were synthetic; trees and text need `ensemblectl profile --data` for an accurate prediction")
+    if prepared.has_synthetic_profiles and (has_text or has_tabular_member or not has_images):
+        note("the speed was measured on synthetic rows; for trees and text, run `ensemblectl profile --data ROWS`")
 
 
 def with_interference(prepared: PlanningInput) -> PlanningInput:

@@ -25,7 +25,7 @@ from ensemblectl.host.client import RuntimeCommandError
 from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
 from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
-from ensemblectl.local.runtime_log import LogForwarder
+from ensemblectl.local.runtime_log import LogForwarder, filter_log
 from ensemblectl.local.serving import RuntimeProcess, find_free_port, local_runtime_config
 from ensemblectl.manifest_file import read_manifest
 
@@ -86,12 +86,12 @@ def _pin(source: ModelSource, digest: str) -> ModelSource:
 def _prepare_offline(
     manifest: Manifest, profiles: Sequence[Path], *, quick: bool = False, data: SampleFile | None = None
 ) -> PlanningInput:
-    """Profile without advice about synthetic rows, because nobody relies on this plan's predicted throughput."""
+    """Profile on the rows of `data` if the members accept them, and otherwise on synthetic ones."""
     if data is not None:
         # The caller reports each row that does not fit the inputs, or on which a member fails.
         with suppress(DataError, RuntimeCommandError):
             return prepare_planning(manifest, profiles, quick=quick, data=data)
-    return prepare_planning(manifest, profiles, quick=quick, advises=False)
+    return prepare_planning(manifest, profiles, quick=quick)
 
 
 def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
@@ -201,7 +201,7 @@ class OfflineServer:
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
         listen = Listen(host=_HOST, port=find_free_port(_HOST))
         config = local_runtime_config(prepared, self.plan, listen, is_binary=True)
-        log = LogForwarder()
+        log = LogForwarder(filter_log)
         try:
             runtime = RuntimeProcess(_configure_offline_serving(config), log=log.descriptor)
         except BaseException:

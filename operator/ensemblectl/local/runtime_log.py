@@ -1,4 +1,4 @@
-"""Passes the log of a private runtime on to the user: its errors unchanged, and each of its warnings once."""
+"""Passes the log of a runtime on to the user: its errors unchanged, and each of its warnings once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import logging
 import os
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from ensemblectl.messages import logger
@@ -16,6 +16,9 @@ _REPORTED_ELSEWHERE = ("combination failed for a batch", "unknown categories")
 _MAX_WARNINGS = 1000
 _DRAIN_SECONDS = 2.0
 
+FilterLog = Callable[[Iterable[str]], Iterator[tuple[int, str]]]
+"""Turns the lines of a log into messages with their levels."""
+
 
 class LogForwarder:
     """A pipe for the runtime's standard error, and the thread that reads it.
@@ -24,9 +27,11 @@ class LogForwarder:
         descriptor: The end that the runtime writes to.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, select: FilterLog) -> None:
         reading, self.descriptor = os.pipe()
-        self._thread = threading.Thread(target=_forward_pipe, args=(reading,), name="ensemble-runtime-log", daemon=True)
+        self._thread = threading.Thread(
+            target=_forward_pipe, args=(reading, select), name="ensemble-runtime-log", daemon=True
+        )
         self._thread.start()
 
     def close(self) -> None:
@@ -36,9 +41,9 @@ class LogForwarder:
             self._thread.join(_DRAIN_SECONDS)
 
 
-def _forward_pipe(descriptor: int) -> None:
+def _forward_pipe(descriptor: int, select: FilterLog) -> None:
     with os.fdopen(descriptor, errors="replace") as lines:
-        for level, message in filter_log(lines):
+        for level, message in select(lines):
             with suppress(OSError, ValueError):  # the runtime would block if a closed stderr ended this thread
                 logger.log(level, message)
 
@@ -53,6 +58,13 @@ def filter_log(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
         elif warning not in seen and not warning.startswith(_REPORTED_ELSEWHERE) and len(seen) < _MAX_WARNINGS:
             seen.add(warning)
             yield logging.WARNING, warning
+
+
+def filter_startup_log(lines: Iterable[str], is_ready: threading.Event) -> Iterator[tuple[int, str]]:
+    """Yield the warnings of a server's start as messages, which can be grouped. All other lines stay unchanged."""
+    for line in lines:
+        warning = None if is_ready.is_set() else _parse_warning(line)
+        yield (logging.ERROR, line.rstrip("\n")) if warning is None else (logging.WARNING, warning)
 
 
 def _parse_warning(line: str) -> str | None:

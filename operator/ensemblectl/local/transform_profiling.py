@@ -20,7 +20,7 @@ from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemblectl.data.sample import Sample
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.local.profile_store import ProfileStore
-from ensemblectl.messages import note, progress
+from ensemblectl.messages import progress
 
 
 def load_transform_profile(
@@ -44,9 +44,6 @@ def load_transform_profile(
         profile = _measure_transforms(spec, sample)
         store.discard(key)
         store.save(profile)
-        facts = profile.transform
-        if facts is not None and facts.rows is None:
-            note(f"the plan leaves out transform {format_transform_name(spec)}, as {facts.item}; profile with --data")
     return build_table([profile])
 
 

@@ -202,7 +202,7 @@ def suggest_optimization(config: RuntimeConfig) -> str | None:
     kinds = {device.kind for device in config.devices}
     rate = config.predicted_rows_per_second or math.inf
     gain = None
-    if DeviceKind.GPU in kinds:
+    if DeviceKind.GPU in kinds and _has_network(config):
         gain = "FP16 or BF16 may be faster on a GPU"
     elif DeviceKind.CPU in kinds and rate < _MAX_HINT_RATE * len(config.devices):
         gain = _describe_cpu_gain(config)
@@ -211,11 +211,16 @@ def suggest_optimization(config: RuntimeConfig) -> str | None:
     return f"hint: {gain}; `ensemblectl optimize MANIFEST --data ROWS --search all` tests that on your data"
 
 
+def _has_network(config: RuntimeConfig) -> bool:
+    """Return whether a member may be a network whose precision the server can change, unlike a Python class."""
+    formats = [format_info(member.model.format) for member in config.members]
+    return not all(info.is_tabular or info.runs_code for info in formats)
+
+
 def _describe_cpu_gain(config: RuntimeConfig) -> str | None:
     can_quantize = any(member.can_quantize for member in config.members)
     names = [name for name in list_accelerated_precisions() if can_quantize or name != "INT8"]
-    has_network = not all(format_info(member.model.format).is_tabular for member in config.members)
-    if names and has_network:
+    if names and _has_network(config):
         return f"on this CPU, neural networks run up to {4 if 'INT8' in names else 2} times as fast in {names[-1]}"
     can_skip_members = len(config.members) > 1 and rule_traits(config.combination.rule).combines
     if config.combination.cascade is None and can_skip_members:

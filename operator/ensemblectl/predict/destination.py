@@ -13,11 +13,9 @@ from ensemblectl.client.results import find_output_spec
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.files import TABLE_SUFFIXES
-from ensemblectl.data.result_files import ResultWriter, list_large_outputs
+from ensemblectl.data.result_files import TABLE_NAME, ResultWriter, list_large_outputs
 from ensemblectl.messages import format_names, note
 from ensemblectl.predict.rendering import format_row
-
-_TABLE_NAME = "predictions.jsonl"
 
 
 class ResultDestination:
@@ -59,7 +57,7 @@ class ResultDestination:
             raise DataError(
                 f"--save: got {save}, expected a folder, because each item has files for {format_names(large)}"
             )
-        self.table = None if self._is_one_file else save / _TABLE_NAME
+        self.table = None if self._is_one_file else save / TABLE_NAME
 
     def reduce(self, item: Item, outputs: Arrays) -> Arrays:
         """Return the outputs of one item, with a path or a summary in place of each large one.

@@ -104,6 +104,8 @@ def _format_classes(row: NDArray[Any], spec: TensorSpec, classes: Sequence[str])
 
 def _format_scores(scores: NDArray[Any], classes: Sequence[str], at_least: int = 0) -> str:
     highest = (-scores).argsort(kind="stable")[: max(_TOP_CLASSES, min(at_least, _MAX_VALUES))]
+    if len(scores) <= _TOP_CLASSES:  # all are shown, so each keeps its place from row to row
+        highest.sort()
     entries = [f"{_format_value(get_class_name(index, classes))} {_format_value(scores[index])}" for index in highest]
     separator = "; " if any("," in name for name in classes) else ", "  # ImageNet has "bell cote, bell cot"
     return separator.join(entries)

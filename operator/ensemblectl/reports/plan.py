@@ -124,8 +124,9 @@ def render_plan_html(
 
 def describe_gap(plan: Plan) -> str:
     """Describe the optimality gap, and the plans that it applies to."""
-    limited = " without further fusion" if describe_skipped_fusion(plan) else ""
-    return f"within {plan.gap:.1%} of the best possible{limited}"
+    gap = f"{plan.gap:.1%}"
+    quality = "the best possible" if gap == "0.0%" else f"within {gap} of the best possible"
+    return f"{quality}, unless more members are fused" if describe_skipped_fusion(plan) else quality
 
 
 def describe_shared_layers(members: Sequence[str], saved: float) -> str:

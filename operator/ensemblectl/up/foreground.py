@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from threading import Event
 
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen, RuntimeConfig
@@ -15,6 +16,7 @@ from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.models import fetch_missing, members_to_load
 from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemblectl.local.runtime_log import LogForwarder, filter_startup_log
 from ensemblectl.local.serving import (
     RuntimeProcess,
     Terminated,
@@ -22,9 +24,11 @@ from ensemblectl.local.serving import (
     raise_on_sigterm,
     require_free_port,
 )
-from ensemblectl.messages import format_names, note
+from ensemblectl.messages import detail, format_names, note, summarize_messages
 from ensemblectl.up.startup_times import Stage, StartupTimer
 from ensemblectl.up.watching import ManifestWatcher, create_update_file
+
+_STDERR = 2
 
 
 @dataclass(frozen=True)
@@ -66,7 +70,10 @@ def serve_manifest(
         raise_on_sigterm(),
         suppress(Terminated),
         create_update_file() if watch else nullcontext() as updates,
+        ExitStack() as startup,
+        ExitStack() as cleanup,
     ):
+        startup.enter_context(summarize_messages(f"starting {file}", verbose=verbose))
         prepared = prepare_planning(file, profiles, quick=quick, data=data)
         timer.end(Stage.PROFILING)
         deployment = _plan_deployment(prepared, listen)
@@ -75,16 +82,25 @@ def serve_manifest(
         plan = deployment.plan
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
         watcher = None if updates is None else ManifestWatcher(file, prepared, plan, deployment.config, updates)
-        log_level = "INFO" if verbose else "WARNING"
-        with RuntimeProcess(deployment.config, log_level=log_level, updates=updates, postpones_tuning=quick) as runtime:
-            runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
-            timer.end(Stage.LOADING)
-            note(timer.describe())
-            _report_pending_work(runtime, is_provisional=deployment.is_provisional)
-            on_ready(replace(deployment, startup_seconds=timer.seconds), runtime.url)
-            if watcher is not None:
-                watcher.run(runtime)
-            runtime.wait()
+        is_ready = Event()
+        log = _STDERR
+        if not verbose:
+            forwarder = LogForwarder(partial(filter_startup_log, is_ready=is_ready))
+            log = cleanup.enter_context(closing(forwarder)).descriptor
+        level = "INFO" if verbose else "WARNING"
+        runtime = cleanup.enter_context(
+            RuntimeProcess(deployment.config, log=log, log_level=level, updates=updates, postpones_tuning=quick)
+        )
+        runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
+        timer.end(Stage.LOADING)
+        detail(timer.describe())
+        _report_pending_work(runtime, is_provisional=deployment.is_provisional)
+        on_ready(replace(deployment, startup_seconds=timer.seconds), runtime.url)
+        is_ready.set()
+        startup.close()
+        if watcher is not None:
+            watcher.run(runtime)
+        runtime.wait()
 
 
 def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool) -> None:
@@ -92,9 +108,9 @@ def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool) -> No
     with suppress(ServerUnreachableError, ServerRefusedError):  # it may require an API key
         untuned = runtime.read_statistics().get("update", {}).get("tuning")
         if untuned:
-            note(f"autotuning {format_names(untuned)} in the background; the reference models serve until then")
+            detail(f"autotuning {format_names(untuned)} in the background; the reference models serve until then")
     if is_provisional:
-        note("the plan is provisional; to refine it for the next start, run `ensemblectl profile`")
+        note("the plan is provisional; `ensemblectl profile` refines it for the next start")
 
 
 def _plan_deployment(prepared: PlanningInput, listen: Listen) -> Deployment:

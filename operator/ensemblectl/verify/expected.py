@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,30 +15,20 @@ from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns
 from ensemblectl.messages import format_names
-from ensemblectl.verify.rows import Arrays, SelectedRows
+from ensemblectl.verify.rows import Arrays
 
 Array = NDArray[Any]
 
 _ROW_NAME = re.compile(r"|unnamed: \d+|index|row|file|filename|id|.*_id", re.IGNORECASE)
 """Columns that identify a row, such as the index that pandas writes."""
-_FILE_COLUMNS = ("file", "filename")
-"""`predict --save` writes the first, which `np.savez` does not accept as a name."""
 
 
-def locate_rows(expected: Arrays, rows: SelectedRows) -> NDArray[np.intp]:
-    """Return where the user's predictions hold each selected row: by a column of file names, or else in order.
+class MissingResultError(DataError):
+    """The user's predictions lack an item, which has this `position` among the selected rows."""
 
-    Raises:
-        DataError: That column lacks one of the files.
-    """
-    column = next((name for name in _FILE_COLUMNS if name in expected), None)
-    if column is None or not rows.items or rows.is_table:
-        return rows.indices
-    positions = {str(name): position for position, name in enumerate(expected[column])}
-    missing = [item.name for item in rows.items if item.name not in positions]
-    if missing:
-        raise DataError(f"--expected: `{column}` lacks {format_names(missing)}; list the names relative to --data")
-    return np.array([positions[item.name] for item in rows.items], np.intp)
+    def __init__(self, message: str, position: int) -> None:
+        super().__init__(message)
+        self.position = position
 
 
 def pair_with_expected(
@@ -55,19 +45,34 @@ def pair_with_expected(
     Raises:
         DataError: The predictions fit no output.
     """
-    columns = _assign_columns(expected, [name for name in served if "@" not in name], specs, warn)
+    outputs = collect_outputs(expected, [name for name in served if "@" not in name], specs, warn)
+    return {name: pair_output(name, specs.get(name), values, served[name]) for name, values in outputs.items()}
+
+
+def collect_outputs(
+    expected: Arrays, outputs: Sequence[str], specs: Mapping[str, TensorSpec], warn: Callable[[str], None]
+) -> dict[str, Array]:
+    """Return the user's values of each of the `outputs` that their columns contain; see `pair_with_expected`."""
+    columns = _assign_columns(expected, list(outputs), specs, warn)
     used = {name for names in columns.values() for name in names}
     unused = [name for name in expected if name not in used and not _ROW_NAME.fullmatch(name)]
     if unused:
         warn(f"--expected: ignored columns: {format_names(unused)}")
-    pairs = {}
-    for name, names in columns.items():
-        values = expected[names[0]] if len(names) == 1 else np.stack([expected[column] for column in names], axis=1)
-        if name in specs and specs[name].kind is OutputKind.DETECTION:
-            pairs[name] = _pair_boxes(name, values, served[name])
-        else:
-            pairs[name] = _pair(name, specs.get(name), values, served[name])
-    return pairs
+    values = {}
+    for output, names in columns.items():
+        values[output] = expected[names[0]] if len(names) == 1 else np.stack([expected[x] for x in names], axis=1)
+    return values
+
+
+def pair_output(name: str, spec: TensorSpec | None, expected: Array, served: Array) -> ValuePair:
+    """Bring the user's values of one output into the form of the served ones.
+
+    Raises:
+        DataError: They do not fit the output.
+    """
+    if spec is not None and spec.kind is OutputKind.DETECTION:
+        return _pair_boxes(name, expected, served)
+    return _pair(name, spec, expected, served)
 
 
 def _assign_columns(
@@ -137,6 +142,10 @@ def _pair(name: str, spec: TensorSpec | None, expected: Array, served: Array) ->
 
 def _pair_boxes(name: str, expected: Array, served: Array) -> ValuePair:
     """Pad the boxes of both sides to one number."""
+    if expected.dtype == object:  # lists without padding
+        rows = [np.asarray(boxes, np.float64).reshape(1, -1, BOX_COLUMNS) for boxes in expected]
+        count = max(boxes.shape[1] for boxes in rows)
+        expected = np.concatenate([_pad_boxes(boxes, count) for boxes in rows])
     row_shape = expected.shape[1:]
     is_flattened = len(row_shape) == 1 and row_shape[0] % BOX_COLUMNS == 0
     has_box_rows = row_shape[1:] == (BOX_COLUMNS,)

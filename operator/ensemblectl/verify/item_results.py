@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -19,10 +21,11 @@ from ensemble_runtime.compare.differences import ValuePair, summarize_difference
 from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.compare.tolerances import FP32, Tolerance, is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
+from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemblectl.client.inference import predict
 from ensemblectl.client.server import ServedModel
 from ensemblectl.predict.run import show_row_progress
-from ensemblectl.verify.rows import Arrays
+from ensemblectl.verify.rows import Arrays, SelectedRows
 
 Array = NDArray[Any]
 
@@ -59,6 +62,41 @@ def compare_servers(
     return [_summarize(name, np.array(differences[name]), rows, tolerance) for name in judged]
 
 
+def compare_item_results(
+    server: ServedModel, rows: SelectedRows, results: Iterable[Mapping[str, Array | bytes]], tolerance: Tolerance
+) -> list[Comparison]:
+    """Request one item after the other, and compare its outputs with the user's, whose size may depend on the item.
+
+    Raises:
+        EnsembleError: A result is missing or unreadable, or a request failed.
+    """
+    differences: dict[str, list[float]] = defaultdict(list)
+    with show_row_progress() as on_progress:
+        for position, result in enumerate(results):
+            on_progress(position, len(rows.indices))
+            inputs = {name: values[position : position + 1] for name, values in rows.inputs.items()}
+            served = predict(server, inputs, rows_per_request=1, parameters={}, outputs=list(result)).outputs
+            for name, expected in result.items():
+                differences[name].append(_measure_result(server.outputs[name], expected, served[name][0], tolerance))
+    return [_summarize(name, np.array(values), rows.indices, tolerance) for name, values in differences.items()]
+
+
+def _measure_result(spec: TensorSpec, expected: Array | bytes, served: Any, tolerance: Tolerance) -> float:
+    if isinstance(expected, bytes):
+        return float(expected != served)
+    if spec.kind is OutputKind.DETECTION and expected.size % BOX_COLUMNS == 0:
+        return measure_difference(spec, expected.reshape(-1, BOX_COLUMNS), served)
+    # A table flattens the values of a row, and a NumPy file may keep the batch axis.
+    is_same_layout = expected.ndim == 1 or expected.squeeze().shape == np.squeeze(served).shape
+    if not is_same_layout or expected.size != np.size(served):
+        return np.inf
+    if not expected.size:
+        return 0.0
+    # Only a map has edges. Among scores for each clip or token, every value counts.
+    quantile = _MAP_QUANTILE if spec.kind is OutputKind.SEGMENTATION else 1.0
+    return measure_difference(spec, expected.reshape(np.shape(served)), served, tolerance, quantile=quantile)
+
+
 def compare_pair(
     name: str, spec: TensorSpec | None, values: ValuePair, rows: Array, tolerance: Tolerance
 ) -> Comparison:
@@ -84,7 +122,13 @@ def _summarize(output: str, differences: Array, rows: Array, tolerance: Toleranc
 
 
 def measure_difference(
-    spec: TensorSpec, expected: Any, served: Any, tolerance: Tolerance = FP32, batch: Array | None = None
+    spec: TensorSpec,
+    expected: Any,
+    served: Any,
+    tolerance: Tolerance = FP32,
+    batch: Array | None = None,
+    *,
+    quantile: float = _MAP_QUANTILE,
 ) -> float:
     """Return how far two results for one item are apart: 0 if they are equal, and about 1 if they are unrelated.
 
@@ -110,4 +154,4 @@ def measure_difference(
     errors = compare_values(expected, served, scale or 1.0, per_row=is_reduced)
     if not np.isfinite(errors).all():
         return np.inf
-    return float(np.quantile(errors, _MAP_QUANTILE) if is_map else errors.max())
+    return float(np.quantile(errors, quantile) if is_map else errors.max())

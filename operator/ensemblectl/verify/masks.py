@@ -18,27 +18,29 @@ from ensemblectl.data.file_layout import FileLayout, Item, Mask
 from ensemblectl.data.items import find_layout
 from ensemblectl.messages import format_names, note
 from ensemblectl.predict.run import show_row_progress
+from ensemblectl.verify.expected import MissingResultError
 from ensemblectl.verify.rows import SelectedRows
 
 _PHOTO_SUFFIXES = (".png", ".npy")
 _WHITE = 255
 
 
-def compare_with_masks(server: ServedModel, rows: SelectedRows, folder: Path, tolerance: float | None) -> Comparison:
+def compare_with_masks(
+    server: ServedModel, rows: SelectedRows, output: str, path: Path, tolerance: float | None
+) -> Comparison:
     """Request one item's mask after the other. Its difference is a share of the foreground of the user's mask.
 
+    `path` is a folder, or the mask of the only item.
+
     Raises:
-        EnsembleError: The ensemble returns no masks for files, a mask is missing or invalid, or a request failed.
+        EnsembleError: A mask is missing or invalid, or a request failed.
     """
     layout = find_layout(server)
-    output = _find_mask_output(server, layout)
-    if output is None or not rows.items:
-        raise DataError(
-            f"--expected: {folder} is a folder, but '{server.model}' does not turn photos or scans into masks of "
-            "labels; pass a file"
-        )
     suffixes = layout.suffixes if layout.decode_mask else _PHOTO_SUFFIXES
-    files = [_find_mask_file(folder, item, suffixes) for item in rows.items]
+    folder = path / output if (path / output).is_dir() else path
+    files = [path]
+    if path.is_dir():
+        files = [_find_mask_file(folder, item, position, suffixes) for position, item in enumerate(rows.items)]
 
     differences = []
     with show_row_progress() as on_progress:
@@ -63,7 +65,9 @@ def compare_with_masks(server: ServedModel, rows: SelectedRows, folder: Path, to
     )
 
 
-def _find_mask_output(server: ServedModel, layout: FileLayout) -> str | None:
+def find_mask_output(server: ServedModel) -> str | None:
+    """Return the first output that is a mask of labels."""
+    layout = find_layout(server)
     for name in server.default_outputs:
         spec = server.outputs[name]
         is_label_map = len(spec.shape) >= 2 and not spec.datatype.fractions
@@ -73,12 +77,13 @@ def _find_mask_output(server: ServedModel, layout: FileLayout) -> str | None:
     return None
 
 
-def _find_mask_file(folder: Path, item: Item, suffixes: Sequence[str]) -> Path:
+def _find_mask_file(folder: Path, item: Item, position: int, suffixes: Sequence[str]) -> Path:
     names = [item.stem + suffix for suffix in suffixes]
     existing = [name for name in names if (folder / name).is_file()]
     if len(existing) != 1:
-        raise DataError(
-            f"--expected: got {len(existing)} masks for {item.name} in {folder}, expected one of {format_names(names)}"
+        raise MissingResultError(
+            f"--expected: got {len(existing)} masks for {item.name} in {folder}, expected one of {format_names(names)}",
+            position,
         )
     return folder / existing[0]
 

@@ -24,7 +24,7 @@ from ensemblectl.host.client import run_runtime_command
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.host.preloading import find_libraries
 from ensemblectl.local.private_server import OfflineServer, plan_few_rows, to_offline_manifest
-from ensemblectl.messages import note_if_no_tty, progress
+from ensemblectl.messages import progress
 from ensemblectl.predict.run import predict_with_progress
 from ensemblectl.verify.commands import VERIFY, DataFile, LibraryCheckRequest, MemberCheck, PhotoFiles
 from ensemblectl.verify.rows import Arrays, RowSource, SelectedRows, run_on_accepted_rows, select_rows
@@ -147,7 +147,6 @@ def describe_data_file(source: RowSource, rows: SelectedRows) -> DataFile:
 
 
 def _run_libraries(request: LibraryCheckRequest, members: Sequence[Member]) -> list[MemberCheck]:
-    note_if_no_tty(f"running {len(request.data.rows):,} rows in each member's own library")
     checks = []
     with progress() as bar:
         task = bar.add_task("verifying", total=len(members), detail="")
@@ -169,6 +168,6 @@ def list_adjusted_outputs(spec: EnsembleSpec) -> list[MemberCheck]:
     for output in spec.outputs:
         fields = [f"`{name}`" for name in ("link", "temperature", "offsets") if getattr(output, name) is not None]
         if fields:
-            cause = f"only the server applies its {' and '.join(fields)}; use --expected"
+            cause = f"only the server applies its {' and '.join(fields)}"
             checks.append(MemberCheck(member=f"(output {output.name})", cause=cause))
     return checks

@@ -12,6 +12,7 @@ import re
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from io import BytesIO
 from itertools import product
@@ -68,7 +69,8 @@ def explain_photo_mismatch(
     if not all(image.fixed for image in parts.inputs):
         return None
     if served.server.has_varying_results or not photo.keeps_outputs(parts) or not served.rows.items:
-        note("if the training used cv2 or Albumentations, try `resize: [{interpolation: OpenCVLinear}]` in Photo")
+        if all(resize.interpolation is not Interpolation.OPENCV_LINEAR for resize in photo.resize):
+            note("if the training used cv2 or Albumentations, try `resize: [{interpolation: OpenCVLinear}]` in Photo")
         return None
 
     note_if_no_tty(f"trying other ways to preprocess the photos, for up to {_MAX_SECONDS:g} s")
@@ -118,6 +120,14 @@ def _name_resizes(resizes: Sequence[Resize], inputs: Sequence[ItemSpec]) -> tupl
     return () if resizes[0] == Resize() else (resizes[0],)
 
 
+@dataclass(frozen=True)
+class _Match:
+    """A preprocessing, and whether each photo's result is averaged with that of its mirror image."""
+
+    options: PhotoOptions
+    has_flips: bool
+
+
 class _Search:
     def __init__(
         self, served: ServedItems, inputs: Sequence[ItemSpec], comparisons: Sequence[Comparison], expected: Arrays
@@ -129,6 +139,7 @@ class _Search:
         is_matching = ~np.isin(served.rows.indices, mismatched)
         self._positions = np.argsort(is_matching, kind="stable")[:_MAX_PHOTOS].tolist()
         self._deadline = time.monotonic() + _MAX_SECONDS
+        self._flip_choices = (False,) if "Flips" in served.server.transforms else (False, True)
         self._get_pixels = lru_cache(_CACHED_IMAGES)(self._read_pixels)
 
     def run(self, manifest: Manifest, alternatives: Sequence[PhotoOptions]) -> str | None:
@@ -136,7 +147,7 @@ class _Search:
             for normalization, variant in _list_normalizations(_remove_photo(manifest), Path(folder)):
                 with start_server(variant) as server:
                     match = self._find_match(server.model, alternatives)
-                if match is alternatives[0] and normalization is None:
+                if match == _Match(alternatives[0], has_flips=False) and normalization is None:
                     return None  # only the decoding differs, which has a check of its own
                 if match is not None:
                     return _describe_remedy(match, normalization, len(self._positions))
@@ -149,25 +160,32 @@ class _Search:
     def _is_late(self) -> bool:
         return time.monotonic() >= self._deadline
 
-    def _find_match(self, server: ServedModel, alternatives: Sequence[PhotoOptions]) -> PhotoOptions | None:
+    def _find_match(self, server: ServedModel, alternatives: Sequence[PhotoOptions]) -> _Match | None:
         with progress() as bar:
             task = bar.add_task("trying other preprocessing", total=len(alternatives), detail="")
             for options in alternatives:
                 if self._is_late():
                     break
-                if all(self._is_match(server, options, position) for position in self._positions):
-                    return options
+                for match in (_Match(options, has_flips) for has_flips in self._flip_choices):
+                    if all(self._is_match(server, match, position) for position in self._positions):
+                        return match
                 bar.update(task, advance=1)
         return None
 
-    def _is_match(self, server: ServedModel, options: PhotoOptions, position: int) -> bool:
+    def _is_match(self, server: ServedModel, match: _Match, position: int) -> bool:
+        options = match.options
+        directions = (1, -1) if match.has_flips else (1,)
+        positions = [position] * len(directions)
         _, *passed = self._served.server.inputs
-        inputs = {tensor.name: self._served.rows.inputs[tensor.name][[position]] for tensor in passed}
+        inputs = {tensor.name: self._served.rows.inputs[tensor.name][positions] for tensor in passed}
         for index, image in enumerate(self._inputs):
             pixels = self._get_pixels(position, index, options.get_resize(image.name))
-            row = options.get_layout(image).to_row(pixels, options.pixels or "0-255")
-            inputs[image.name] = row.astype(image.numpy)[None]
-        outputs = predict(server, inputs, rows_per_request=1, parameters={}).outputs
+            layout = options.get_layout(image)
+            views = [layout.to_row(pixels[:, ::direction], options.pixels or "0-255") for direction in directions]
+            inputs[image.name] = np.stack(views).astype(image.numpy)
+        outputs = {}
+        for name, values in predict(server, inputs, rows_per_request=len(directions), parameters={}).outputs.items():
+            outputs[name] = values.mean(axis=0, keepdims=True) if values.dtype.kind == "f" else values[:1]
 
         rows = np.array([position])
         # The first comparison has already logged the guesses about the columns.
@@ -230,11 +248,13 @@ def _write_graph(original: Path, normalization: Normalization, folder: Path) -> 
     return {"uri": path.as_uri(), "sha256": digest}
 
 
-def _describe_remedy(options: PhotoOptions, normalization: Normalization | None, photos: int) -> str:
-    fields = options.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+def _describe_remedy(match: _Match, normalization: Normalization | None, photos: int) -> str:
+    fields = match.options.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     steps = []
     if normalization is not None:
         steps.append(f"run `init` again with `--normalize {normalization}`")
-    if fields or normalization is None:
+    if fields or (normalization is None and not match.has_flips):
         steps.append(f"give the transform Photo `options: {to_flow_yaml(fields)}`")
+    if match.has_flips:
+        steps.append("add the transform `{type: Flips}` after Photo")
     return f"another preprocessing matches on the photos that were tried ({photos}): {', and '.join(steps)}"

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.config import OutputKind
-from ensemble_runtime.config.transforms.photo import find_photo_maps, set_reduced_decoding
+from ensemble_runtime.config import Member, OutputKind
+from ensemble_runtime.config.transforms.photo import Interpolation, PhotoOptions, find_photo_maps, set_reduced_decoding
 from ensemble_runtime.config.transforms.spec import TransformSpec, derive_row_signature
+from ensemblectl.choices import DECLARED_GRAPH_SUFFIX
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.data.item_rows import split_items
 from ensemblectl.local.private_server import OfflineServer
-from ensemblectl.verify.commands import DeliberateDifference, MemberCheck, PhotoFiles
+from ensemblectl.verify.commands import MemberCheck, PhotoFiles
+from ensemblectl.verify.evidence import accept_mismatch
 from ensemblectl.verify.members import ServedRows, check_members, serve_selected_rows
 from ensemblectl.verify.rows import RowSource
 from ensemblectl.verify.served_items import ServedItems
@@ -20,7 +22,7 @@ from ensemblectl.verify.served_items import ServedItems
 _PREPROCESSING = (["Photo"], ["Photo", "Letterbox"])
 """The transforms that do what the libraries do."""
 _CLIENT_RESIZING = "--resize stretches the photos before the library's preprocessing; use `init --image any`"
-_OWN_SETTINGS = "the manifest follows --expected, and not the library's default preprocessing or thresholds"
+_DECLARED = "the manifest declares another preprocessing than the model's files record"
 
 
 @dataclass(frozen=True)
@@ -30,8 +32,6 @@ class PhotoChecker:
     source: RowSource
     tolerance: float | None
     allow_pickle: bool
-    is_confirmed: bool
-    """Whether the user's own predictions match. They outrank a library's defaults, which training may not have used."""
 
     def check_rows(self, served: ServedRows) -> list[MemberCheck]:
         """Check an ensemble without transforms, whose client has decoded the files."""
@@ -61,7 +61,8 @@ class PhotoChecker:
             return []
         photos = PhotoFiles(files=served.rows.files, transforms=transforms, allow_pickle=self.allow_pickle)
         checks = check_members(served, self.source, self.tolerance, photos)
-        return list(map(_accept_difference, checks)) if self.is_confirmed else checks
+        declaring = {member.name for member in served.spec.members if _declares_preprocessing(member, transforms)}
+        return [accept_mismatch(check, _DECLARED) if check.member in declaring else check for check in checks]
 
 
 def merge_checks(on_photos: Sequence[MemberCheck], on_rows: Sequence[MemberCheck]) -> list[MemberCheck]:
@@ -85,9 +86,12 @@ def _add_note(check: MemberCheck, line: str) -> MemberCheck:
     return check.model_copy(update={"notes": (*check.notes, line)})
 
 
-def _accept_difference(check: MemberCheck) -> MemberCheck:
-    if not check.is_mismatch:
-        return check
-    mismatches = [comparison for comparison in check.comparisons if comparison.is_mismatch]
-    differences = tuple(DeliberateDifference(cause=check.cause or "", comparison=x) for x in mismatches)
-    return check.model_copy(update={"comparisons": (), "cause": _OWN_SETTINGS, "deliberate_differences": differences})
+def _declares_preprocessing(member: Member, transforms: Sequence[TransformSpec]) -> bool:
+    """Return whether a member has a setting that only the user can have chosen, since no library records it."""
+    if member.prepare is not None and member.prepare.uri.endswith(DECLARED_GRAPH_SUFFIX):
+        return True
+    photo = transforms[0].parse_options() if transforms else None
+    if not isinstance(photo, PhotoOptions):
+        return False
+    uses_opencv = any(resize.interpolation is Interpolation.OPENCV_LINEAR for resize in photo.resize)
+    return uses_opencv or photo.channel_order == "BGR"

@@ -20,7 +20,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.vision.image_files import open_image
 from ensemblectl.client.server import ServedModel, describe_model
 from ensemblectl.data.items import ConvertedImage
-from ensemblectl.messages import note, note_if_no_tty
+from ensemblectl.messages import detail, note, note_if_no_tty
 from ensemblectl.verify.commands import DeliberateDifference, MemberCheck
 from ensemblectl.verify.item_results import compare_servers
 from ensemblectl.verify.members import start_server
@@ -111,7 +111,7 @@ def try_reduced_decoding(manifest: Manifest, source: RowSource) -> bool:
         rows = select_rows(source, describe_model(manifest.ensemble.metadata.name, spec))
         positions = _find_reduced_items(spec, rows)
         if not len(positions):
-            note(f"JPEGs are decoded in full: {_NO_EVIDENCE}")
+            detail(f"JPEGs are decoded in full: {_NO_EVIDENCE}")
             return False
         with start_server(manifest) as server:
             check = _compare_with_full_decoding(manifest, server.model, rows, positions, None)
@@ -121,7 +121,7 @@ def try_reduced_decoding(manifest: Manifest, source: RowSource) -> bool:
     largest = max(comparison.largest_difference for comparison in check.comparisons)
     evidence = f"largest difference {largest:.2g} on {len(positions):,} of the files"
     if check.is_mismatch:
-        note(f"JPEGs are decoded in full, because reduced decoding exceeds the tolerance; {evidence}")
+        detail(f"JPEGs are decoded in full, because reduced decoding exceeds the tolerance; {evidence}")
     else:
         note(f"large JPEGs are decoded at a reduced size, which stays within the tolerance; {evidence}")
     return not check.is_mismatch

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,19 +15,22 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
+from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.server import ServedModel, describe_model, discover_model
-from ensemblectl.data.files import TextFormat, read_rows
-from ensemblectl.data.images import ImageFolder
+from ensemblectl.data.files import TextFormat, read_bytes
 from ensemblectl.data.inputs import DataOptions
-from ensemblectl.data.readers.values import fill_gaps
 from ensemblectl.data.sample import SampleFile
+from ensemblectl.guesses import list_guesses
 from ensemblectl.local.private_server import OfflineServer
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note, note_if_no_tty
+from ensemblectl.verify.causes import explain_mismatch
 from ensemblectl.verify.commands import MemberCheck
-from ensemblectl.verify.expected import locate_rows, pair_with_expected
-from ensemblectl.verify.item_results import compare_pair, compare_servers
-from ensemblectl.verify.masks import compare_with_masks
+from ensemblectl.verify.evidence import apply_own_results
+from ensemblectl.verify.expected import MissingResultError, pair_with_expected
+from ensemblectl.verify.expected_files import is_item_file, read_expected, read_item_results
+from ensemblectl.verify.item_results import compare_item_results, compare_pair, compare_servers
+from ensemblectl.verify.masks import compare_with_masks, find_mask_output
 from ensemblectl.verify.members import (
     ServedRows,
     check_members,
@@ -40,12 +43,14 @@ from ensemblectl.verify.members import (
 )
 from ensemblectl.verify.photo_alternatives import explain_photo_mismatch
 from ensemblectl.verify.photos import PhotoChecker, covers_transforms, merge_checks
+from ensemblectl.verify.records import check_records
 from ensemblectl.verify.reduced_decoding import (
     check_reduced_decoding,
     compare_decoded_files,
     compare_full_decoding,
     try_reduced_decoding,
 )
+from ensemblectl.verify.rendering import describe_result, list_findings
 from ensemblectl.verify.report import VerificationReport
 from ensemblectl.verify.rows import (
     Arrays,
@@ -53,7 +58,6 @@ from ensemblectl.verify.rows import (
     SelectedRows,
     run_on_accepted_rows,
     select_rows,
-    take_rows,
 )
 from ensemblectl.verify.samples import record_samples, store_samples
 from ensemblectl.verify.saved import (
@@ -120,7 +124,10 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     has_patch_cascade = any(transform.type == PatchCascadeOptions.type_name for transform in spec.transforms or ())
     if spec.combination.cascade is not None or has_patch_cascade:
         note("the cascade is switched off, so that every member runs on every row")
-    return _verify(manifest, options)
+    note_if_no_tty("verifying the predictions")
+    verification = _verify(manifest, options)
+    guesses = list_guesses(read_bytes(file).decode(errors="replace"))
+    return replace(verification, report=replace(verification.report, guesses=guesses))
 
 
 def verify_saved_manifest(file: Path, tolerance: float | None) -> Verification:
@@ -157,7 +164,7 @@ def update_samples(file: Path, source: RowSource) -> Path:
 def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
     verify = _verify_items if manifest.ensemble.spec.transforms else _verify_rows
     installed = verify(manifest, options)
-    return Verification(*apply_training_versions(manifest, installed.report, installed.samples))
+    return Verification(*apply_training_versions(manifest, apply_own_results(installed.report), installed.samples))
 
 
 def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
@@ -166,30 +173,30 @@ def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
         served = serve_rows(server, options.source)
         options.inspect_outputs(served.spec, served.outputs)
         loosest = find_loosest_tolerance(server)
-        expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
-        members = [*_check_members(served, options, expected), *list_shadows(manifest.ensemble.spec)]
-        adjusted = [] if expected else list_adjusted_outputs(server.spec)
-        report = replace(_start_report(served.rows), members=members, expected=expected, transforms=adjusted)
-        if options.write and not report.is_mismatch:
+        tolerance = loosest if options.tolerance is None else Tolerance(options.tolerance)
+        expected, cause = _compare_with_expected(server.model, served.rows, served.outputs, tolerance, options)
+        report = replace(
+            _start_report(server.model, served.rows, expected, options),
+            members=[*_check_members(served, options), *list_shadows(manifest.ensemble.spec)],
+            transforms=[] if expected else list_adjusted_outputs(server.spec),
+            records=check_records(server.model, served.rows, tolerance),
+            expected_cause=cause,
+        )
+        if options.write and not apply_own_results(report).is_mismatch:
             return Verification(report, record_samples(manifest, server, served))
     return Verification(report)
 
 
-def _check_members(served: ServedRows, options: VerifyOptions, expected: Sequence[Comparison]) -> list[MemberCheck]:
-    photos = _build_photo_checker(options, expected)
+def _check_members(served: ServedRows, options: VerifyOptions) -> list[MemberCheck]:
+    photos = _build_photo_checker(options)
     on_photos = photos.check_rows(served) if photos else []
     if len(on_photos) == len(served.spec.members):
         return on_photos
     return merge_checks(on_photos, check_members(served, options.source, options.tolerance))
 
 
-def _build_photo_checker(options: VerifyOptions, expected: Sequence[Comparison]) -> PhotoChecker | None:
-    if not options.checks_photos:
-        return None
-    # Another ensemble may have the same fault as this one.
-    has_own_predictions = options.expected is not None and "://" not in options.expected
-    is_confirmed = has_own_predictions and not any(comparison.is_mismatch for comparison in expected)
-    return PhotoChecker(options.source, options.tolerance, options.allow_pickle, is_confirmed)
+def _build_photo_checker(options: VerifyOptions) -> PhotoChecker | None:
+    return PhotoChecker(options.source, options.tolerance, options.allow_pickle) if options.checks_photos else None
 
 
 def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
@@ -204,15 +211,16 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
         served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
         report = replace(report, saved=compare_with_saved(server, cases, options.tolerance))
     if options.expected is not None and "://" not in options.expected and report.expected_cause is None:
-        read = partial(_read_expected, Path(options.expected), served.server, served.rows, options)
+        text_format = options.source.options.text_format
+        read = partial(read_expected, Path(options.expected), served.server, served.rows, text_format)
         report = replace(report, expected_cause=explain_photo_mismatch(manifest, served, report.expected, read))
 
     # A library's result for the whole ensemble covers the members too.
     compare = find_reference(spec) is None
-    record = options.write and not report.is_mismatch
+    record = options.write and not apply_own_results(report).is_mismatch
     if not compare and not record:
         return Verification(report)
-    photos = _build_photo_checker(options, report.expected)
+    photos = _build_photo_checker(options)
     members, samples = check_members_on_rows(
         manifest, served, options.tolerance, compare=compare, record=record, photos=photos
     )
@@ -235,14 +243,31 @@ def _check_items(
         transforms += [report_unverified_transforms(served), *list_adjusted_outputs(server.spec)]
     approximations = check_reduced_decoding(manifest, server.model, rows, options.tolerance)
     covered = () if reference is None else [member.name for member in server.spec.members]
-    report = replace(_start_report(rows), expected=expected, transforms=transforms, approximations=approximations)
+    report = replace(
+        _start_report(server.model, rows, expected, options),
+        transforms=transforms,
+        approximations=approximations,
+        records=check_records(server.model, rows, tolerance),
+    )
     compare = partial(_compare_items_with_expected, tolerance=tolerance, options=options)
     report = compare_full_decoding(report, manifest, rows, compare)
     return served, replace(report, covered_members=covered)
 
 
-def _start_report(rows: SelectedRows) -> VerificationReport:
-    return VerificationReport(len(rows.indices), rows.total, row_names=rows.names, rejected_rows=rows.rejected)
+def _start_report(
+    server: ServedModel, rows: SelectedRows, expected: list[Comparison], options: VerifyOptions
+) -> VerificationReport:
+    compared = {comparison.output for comparison in expected}
+    return VerificationReport(
+        len(rows.indices),
+        rows.total,
+        expected=expected,
+        row_names=rows.names,
+        rejected_rows=rows.rejected,
+        is_expected_served="://" in (options.expected or ""),
+        uncompared_outputs=[name for name in server.default_outputs if name not in compared],
+        derived_outputs=[name for name, spec in server.outputs.items() if spec.is_derived],
+    )
 
 
 def verify_server(url: str, options: VerifyOptions) -> Verification:
@@ -257,7 +282,8 @@ def verify_server(url: str, options: VerifyOptions) -> Verification:
 
     def compare(rows: SelectedRows) -> VerificationReport:
         compare_items = partial(_compare_items_with_expected, tolerance=tolerance, options=options)
-        report = replace(_start_report(rows), expected=compare_items(server, rows))
+        report = _start_report(server, rows, compare_items(server, rows), options)
+        report = replace(report, records=check_records(server, rows, tolerance))
         return compare_decoded_files(report, server, rows, compare_items)
 
     return Verification(run_on_accepted_rows(server, select_rows(options.source, server), compare))
@@ -277,33 +303,55 @@ def _compare_items_with_expected(
     """Request the outputs for `--expected`. Results whose size depends on the item are compared one by one."""
     if options.expected is None:
         return []
-    if Path(options.expected).is_dir():
-        return [compare_with_masks(server, rows, Path(options.expected), options.tolerance)]
-    if not server.has_varying_results:
-        return _compare_with_expected(server, rows, request_outputs(server, rows.inputs), tolerance, options)
-    if "://" not in options.expected:
-        raise DataError(
-            "--expected: the results differ in size, and do not fit one file; pass a folder of masks or a URL"
-        )
-    comparisons = compare_servers(server, discover_model(options.expected), rows.inputs, rows.indices, tolerance)
-    if not comparisons:
-        raise DataError(f"--expected: {options.expected} has none of the outputs {', '.join(server.default_outputs)}")
-    return comparisons
+    if "://" in options.expected and server.has_varying_results:
+        comparisons = compare_servers(server, discover_model(options.expected), rows.inputs, rows.indices, tolerance)
+        if not comparisons:
+            outputs = ", ".join(server.default_outputs)
+            raise DataError(f"--expected: {options.expected} has none of the outputs {outputs}")
+        return comparisons
+    path = Path(options.expected)
+    mask = find_mask_output(server) if rows.items else None
+    is_one_mask = server.has_varying_results and is_item_file(path, rows)
+    try:
+        if mask is not None and (path.is_dir() or is_one_mask):
+            return [compare_with_masks(server, rows, mask, path, options.tolerance)]
+        if server.has_varying_results:
+            return _compare_each_item(server, rows, path, tolerance, options)
+    except MissingResultError as error:
+        # `predict` leaves out an item that the server rejects. The server's error then excludes it here too.
+        request_outputs(server, {name: values[[error.position]] for name, values in rows.inputs.items()})
+        raise
+    return _compare_with_expected(server, rows, request_outputs(server, rows.inputs), tolerance, options)[0]
+
+
+def _compare_each_item(
+    server: ServedModel, rows: SelectedRows, path: Path, tolerance: Tolerance, options: VerifyOptions
+) -> list[Comparison]:
+    results = read_item_results(path, server, rows, options.source.options.text_format)
+    return compare_item_results(server, rows, results, tolerance)
 
 
 def _compare_with_expected(
-    server: ServedModel, rows: SelectedRows, outputs: Arrays, default: Tolerance, options: VerifyOptions
-) -> list[Comparison]:
+    server: ServedModel, rows: SelectedRows, outputs: Arrays, tolerance: Tolerance, options: VerifyOptions
+) -> tuple[list[Comparison], str | None]:
+    """Return the comparison of each output, and the cause of a mismatch if one is evident."""
     if options.expected is None:
-        return []
+        return [], None
+    path = Path(options.expected)
     if "://" in options.expected:
         expected = _request_expected(discover_model(options.expected), rows, options.source)
+    elif path.is_dir() or any(map(is_ragged, outputs.values())):
+        return _compare_each_item(server, rows, path, tolerance, options), None
     else:
-        expected = _read_expected(Path(options.expected), server, rows, options)
-    tolerance = default if options.tolerance is None else Tolerance(options.tolerance)
-    pairs = pair_with_expected(expected, outputs, server.outputs, note)
-    specs = server.outputs
-    return [compare_pair(name, specs.get(name), values, rows.indices, tolerance) for name, values in pairs.items()]
+        expected = read_expected(path, server, rows, options.source.options.text_format)
+    comparisons = []
+    cause = None
+    for name, values in pair_with_expected(expected, outputs, server.outputs, note).items():
+        spec = server.outputs.get(name)
+        comparisons.append(compare_pair(name, spec, values, rows.indices, tolerance))
+        if comparisons[-1].is_mismatch and cause is None:
+            cause = explain_mismatch(name, spec, values, outputs, tolerance.relative)
+    return comparisons, cause
 
 
 def _request_expected(other: ServedModel, rows: SelectedRows, source: RowSource) -> Arrays:
@@ -312,23 +360,6 @@ def _request_expected(other: ServedModel, rows: SelectedRows, source: RowSource)
         if row not in rows.rejected:
             raise DataError(f"--expected: that ensemble rejects row {row} ({error}); remove the row from --data")
     return request_outputs(other, selected.inputs)
-
-
-def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
-    if file.is_dir():
-        raise DataError(f"--expected: {file} is a folder, which needs a transform such as Photo; pass a file")
-    text_outputs = {name.casefold() for name, spec in server.outputs.items() if spec.text}
-    arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
-    assert not isinstance(arrays, ImageFolder)
-    _require_row_count(arrays, rows.total)
-    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, locate_rows(arrays, rows))
-
-
-def _require_row_count(arrays: Arrays, total: int) -> None:
-    counts = {len(values) if values.ndim else 0 for values in arrays.values()}
-    if counts != {total}:
-        found = " and ".join(f"{count:,}" for count in sorted(counts)) or "0"
-        raise DataError(f"--expected: got {found} rows, expected one for each of the {total:,} rows of --data")
 
 
 def verify_new_manifest(
@@ -340,14 +371,14 @@ def verify_new_manifest(
     strict: bool,
     allow_pickle: bool = False,
     inspect_outputs: Callable[[EnsembleSpec, Arrays], None] = lambda spec, outputs: None,
-) -> None:
-    """Check the manifest that `init` has generated, and log the result.
+) -> list[str]:
+    """Check the manifest that `init` has generated, log the findings, and return the lines of the result.
 
     Raises:
         VerificationError: With `strict`, a member differs from its library.
         UnverifiedError: With `strict`, the ensemble does not start, or something is unverified.
     """
-    note_if_no_tty("verifying the predictions; --no-verify skips this")
+    note_if_no_tty("verifying the predictions")
     try:
         source = RowSource(data, DataOptions(text_format=text_format), _count_init_rows(manifest), labels)
         options = VerifyOptions(source, expected=None, tolerance=None, write=False, allow_pickle=allow_pickle)
@@ -356,18 +387,18 @@ def verify_new_manifest(
     except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
         if strict:
             raise UnverifiedError(f"--strict: nothing was verified: {error}; {_SKIP_REMEDY}") from error
-        note(f"WARNING: nothing was verified: {error}")
-        return
-    for line in report.summarize():
+        return [f"WARNING: nothing was verified: {error}"]
+    for line in list_findings(report):
         note(line)
     mismatches = report.describe_mismatches()
     if strict and mismatches:
         raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
     for line in mismatches:
-        note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
+        note(f"WARNING: WRONG PREDICTIONS: {line}")
     gaps = report.describe_gaps(strict=True)
     if strict and gaps:
         raise UnverifiedError(f"--strict: {'; '.join(gaps)}; {_SKIP_REMEDY}")
+    return describe_result(report)
 
 
 def verify_new_decoding(manifest: Manifest, data: Path) -> bool:

@@ -42,7 +42,7 @@ def report_unverified_transforms(served: ServedItems) -> MemberCheck:
     with show_row_progress() as on_progress:
         RequestSender(served.server, inputs, {}, on_progress=on_progress).send(parts, lambda index, result: None)
     names = format_names(dict.fromkeys(served.server.transforms))
-    return MemberCheck(member=TRANSFORMS, cause=f"only the server can run {names}; use --expected")
+    return MemberCheck(member=TRANSFORMS, cause=f"only the server can run {names}")
 
 
 def check_members_on_rows(
@@ -59,7 +59,7 @@ def check_members_on_rows(
     Args:
         tolerance: Replaces the tolerances that follow from the precisions.
         compare: Whether to compare each member with its library.
-        record: Whether to record samples for the self-check of replicas, unless a member differs.
+        record: Whether to record samples for the self-check of replicas.
         photos: Replaces the comparison for the members whose library reads the files itself.
     """
     serving = manifest.ensemble.spec.serving.model_copy(update={"transform_workers": None})
@@ -77,8 +77,7 @@ def check_members_on_rows(
         checks = check_members(served_rows, source, tolerance) if compare else []
         numbers = served.rows.indices[rows.items].tolist()
         checks = merge_checks(on_photos, [_renumber_rows(check, numbers) for check in checks])
-        is_mismatch = any(check.is_mismatch for check in checks)
-        samples = record_samples(manifest, server, served_rows) if record and not is_mismatch else None
+        samples = record_samples(manifest, server, served_rows) if record else None
     return checks, samples
 
 

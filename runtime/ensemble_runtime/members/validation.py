@@ -162,14 +162,16 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
 
 
 def _warn_of_interaction(member: Member, difference: float, neighbors: str, *, is_constant: bool) -> None:
+    remedy = "remove the step that computes across rows, such as a batch's maximum, statistics or quantization scale"
+    if is_constant:
+        remedy = "every single row gets the same output, as with batch norm in training mode; export it after `.eval()`"
     logger.warning(
         "member '%s': a row's output depends on the other rows of the batch, by %.1f%% next to %s rows, so rows run "
-        "one at a time, which is slow%s. Export it after `.eval()`, quantize it statically, or set the member's "
-        "`rowsInteract: true` to batch it anyway",
+        "one at a time, which is slow; %s, or set the member's `rowsInteract: true` to batch it anyway",
         member.name,
         100 * min(difference, 1),
         neighbors,
-        "; every single row gets the same output, which indicates batch norm in training mode" if is_constant else "",
+        remedy,
     )
 
 

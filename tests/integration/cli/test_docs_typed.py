@@ -279,7 +279,7 @@ def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
 def test_autogluon_tutorial(empty_terminal: Terminal) -> None:
     empty_terminal.activate(provide_autogluon())
     printed = empty_terminal.follow(AUTOGLUON_TUTORIAL)
-    assert re.search(r"AutoGluon\s+match", find_output(printed, "ensemblectl verify"))
+    assert re.search(r"(\d+) of \1 members match AutoGluon", find_output(printed, "ensemblectl verify"))
     assert "accuracy" in find_output(printed, "evaluate")
     assert len((empty_terminal.folder / "predictions.csv").read_text().splitlines()) == 301
 

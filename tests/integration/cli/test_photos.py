@@ -240,7 +240,7 @@ def test_init_turns_on_reduced_decoding_only_if_it_is_verified(
     for seed in range(4):
         make_photo(side, side, seed).save(f"photos/{seed}.jpg")
 
-    arguments = ["init", "net.onnx", "--image", "any", "--normalize", "0-1", "--data", "photos"]
+    arguments = ["init", "net.onnx", "--image", "any", "--normalize", "0-1", "--data", "photos", "--verbose"]
     result = CliRunner().invoke(app, arguments, catch_exceptions=False)
 
     assert result.exit_code == 0, result.stderr

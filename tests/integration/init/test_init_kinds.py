@@ -73,7 +73,7 @@ def init(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Init:
         return list(describe(request, tmp_path / ".cache"))
 
     def run(*arguments: str) -> Generated:
-        result = CliRunner().invoke(app, ["init", *arguments], catch_exceptions=False)
+        result = CliRunner().invoke(app, ["init", *arguments, "--verbose"], catch_exceptions=False)
         assert result.exit_code == 0, result.stderr
         return Generated(load_manifest(result.stdout, folder=str(tmp_path)).ensemble.spec, result.stderr)
 
@@ -157,7 +157,8 @@ def test_flag_beats_metadata_which_beats_operators_which_beat_samples(init: Init
     ):
         found = init(*arguments, "--strict")
         (line,) = (line for line in found.stderr.splitlines() if line.startswith("output 'y'"))
-        assert found.kinds == {"y": kind} and kind in line and evidence in line and "--task y=" in line
+        assert found.kinds == {"y": kind} and kind in line and evidence in line
+        assert ("--task y=" in line) == ("--task" not in arguments)
 
 
 @pytest.mark.parametrize("file", ["m.pt", pytest.param("m.pt2", marks=pytest.mark.slow)])

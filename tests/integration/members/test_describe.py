@@ -53,7 +53,7 @@ def test_scripted_model_alone_needs_explicit_shape(describe_folder, tmp_path):
     with suppress_warnings():
         torch.jit.script(nn.Linear(4, 3).eval()).save(tmp_path / "alone.pt")
     (refused,) = describe_folder("alone.pt")
-    assert "give it without the batch axis, e.g. --shape input=3,224,224" in refused.refused
+    assert "give it without the batch axis, as in --shape input=N,N" in refused.refused
     (found,) = describe_folder("alone.pt", input=(4,))
     assert (found.refused, found.sample.outputs[0].shape) == (None, (-1, 3))
 

@@ -276,7 +276,7 @@ def test_up_profiles_plans_and_serves_on_gpu(ensemble: Any, tmp_path: Path, monk
     }
     (tmp_path / "ensemble.yaml").write_text(json.dumps(manifest))
     command = [sys.executable, "-m", "ensemblectl", "up", str(tmp_path / "ensemble.yaml")]
-    command += ["--port", str(free_ports(1)[0])]
+    command += ["--port", str(free_ports(1)[0]), "--verbose"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as up:
         assert up.stdout is not None
         log = "".join(takewhile(lambda line: "curl" not in line, up.stdout))

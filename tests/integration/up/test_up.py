@@ -354,7 +354,7 @@ def test_measured_plan_is_cached_and_served(ensemblectl: Run, up: Up, tmp_path: 
 
     again = ensemblectl("plan", manifest, "-o", "json")
     assert json.loads(again.stdout)["measuredRate"] == plan["measuredRate"]
-    with up(manifest, "-o", "json") as served:
+    with up(manifest, "-o", "json", "--verbose") as served:
         assert "plan --measure" in served.stderr
         assert served.send_signal_and_wait(signal.SIGTERM) == 0
         assert served.process.stdout is not None
@@ -437,7 +437,7 @@ def test_plan_is_provisional_until_full_profiles_exist(up: Up, tmp_path: Path) -
     manifest, found = write_real_manifest(tmp_path), []
     request = json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]})
     for options in ((), (), ("--wait-for-profiles",), ()):
-        with up(manifest, "-o", "json", *options) as served:
+        with up(manifest, "-o", "json", "--verbose", *options) as served:
             response = json.loads(fetch_url(f"{served.url}/v2/models/demo/infer", request.encode()))
             assert response["outputs"][0]["data"] == [2, 4, 6, 8]
             served.process.terminate()

@@ -63,7 +63,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def test_init_verifies_only_with_data(folder: Path) -> None:
-    assert "verified lgb against" in (folder / "init.log").read_text()
+    assert "1 of 1 members match" in (folder / "init.log").read_text()
     _, _, messages = run("init", "lgb.txt")
     assert sum("nothing was verified" in line for line in messages.splitlines()) == 1
 

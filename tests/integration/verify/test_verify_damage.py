@@ -121,8 +121,8 @@ DAMAGES = {
     "link": Damage("regressor", {"outputs.0.link": choose("Exp", "Expm1")}, UnverifiedError),
     "offset": Damage("regressor", {"outputs.0.offsets": choose([-1.0], [0.5])}, UnverifiedError),
     # Texts
-    "truncation-side": Damage("texts", {"members.0.prepare.truncation.side": "Left"}),
-    "truncation-length": Damage("texts", {"members.0.prepare.truncation.maxLength": choose(6, 8, 11)}),
+    "truncation-side": Damage("texts", {"members.0.prepare.truncation.side": "Left"}, UnverifiedError),
+    "truncation-length": Damage("texts", {"members.0.prepare.truncation.maxLength": choose(6, 8, 11)}, UnverifiedError),
     "lowercasing-dropped": Damage("texts", {"members.0.prepare": edit_tokenizer(normalizer=None)}),
     "text-classes-swapped": Damage("texts", {"outputs.0.classes": swap_two(CLASSES)}),
     "sigmoid-for-softmax": Damage("texts", {"outputs.0.kind": "MultiLabel"}, UnverifiedError),

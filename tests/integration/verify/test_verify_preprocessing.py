@@ -31,7 +31,9 @@ def _work_without_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(photo_alternatives, "_MAX_SECONDS", math.inf)
 
 
-def write_notebook_results(preprocess: Preprocess, sides: tuple[int, ...] = (14,)) -> None:
+def write_notebook_results(
+    preprocess: Preprocess, sides: tuple[int, ...] = (14,), directions: tuple[int, ...] = (1,)
+) -> None:
     """Write photos, a linear classifier for each side, and their mean probabilities."""
     random = np.random.default_rng(0)
     Path("photos").mkdir()
@@ -48,8 +50,9 @@ def write_notebook_results(preprocess: Preprocess, sides: tuple[int, ...] = (14,
         )
         model.graph.initializer.append(onnx.numpy_helper.from_array(weights, "weights"))
         onnx.save(model, f"models/net{side}.onnx")
-        rows = np.array([preprocess(path, side).transpose(2, 0, 1).ravel() for path in photos])
-        probabilities.append(softmax(rows @ weights, axis=1))
+        for direction in directions:
+            rows = np.array([preprocess(path, side)[:, ::direction].transpose(2, 0, 1).ravel() for path in photos])
+            probabilities.append(softmax(rows @ weights, axis=1))
     np.savez("expected.npz", logits=np.mean(probabilities, axis=0))
 
 
@@ -90,6 +93,19 @@ def test_interpolation_channel_order_and_normalization_are_found_together() -> N
     report = verify(init("--image", "any", "--normalize", "0-1"))
     assert report.is_mismatch and "--normalize imagenet" in report.expected_cause
     assert read_options(report.expected_cause) == {"resize": [{"interpolation": "OpenCVLinear"}], "channelOrder": "BGR"}
+
+
+@pytest.mark.slow
+def test_suggested_flips_pass_verification() -> None:
+    def read(path: Path, side: int) -> Any:
+        with Image.open(path) as image:
+            return np.asarray(image.resize((side, side), Image.Resampling.BILINEAR)) / 255
+
+    write_notebook_results(read, directions=(1, -1))
+    manifest = init("--image", "any", "--normalize", "0-1")
+    assert "{type: Flips}" in verify(manifest).expected_cause
+    manifest["spec"]["transforms"].append({"type": "Flips"})
+    assert not verify(manifest).is_mismatch
 
 
 @pytest.mark.slow

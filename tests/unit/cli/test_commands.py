@@ -39,7 +39,7 @@ def test_plan_yaml_equals_json(ensemblectl: Run, manifest: Path) -> None:
 
 def test_plan_as_a_table_names_devices_members_and_gain(ensemblectl: Run, manifest: Path) -> None:
     table = ensemblectl("plan", manifest).stdout
-    figures = ("640 rows/s", "200 rows/s", "3.20x", "of the best possible")
+    figures = ("640 rows/s", "200 rows/s", "3.20x", "the best possible")
     for word in ("sim0", "sim3", "big", "small", "bottleneck", *figures):
         assert word in table
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -40,6 +41,18 @@ def test_alias_means_the_same_as_the_released_option(command: str, released: str
         return GROUP.commands[name].make_context(name, arguments).params
 
     assert parse(alias) == parse(released)
+
+
+def test_paragraphs_have_no_line_breaks_of_their_own() -> None:
+    for name, command in GROUP.commands.items():
+        description = command.help.partition("[bold]")[0]
+        assert not any("\n" in paragraph for paragraph in description.strip().split("\n\n")), name
+
+
+def test_long_lists_of_options_are_grouped() -> None:
+    for name, command in GROUP.commands.items():
+        panels = Counter(parameter.rich_help_panel for parameter in command.params if not parameter.hidden)
+        assert max(panels.values()) <= 14, name
 
 
 def test_hosting_auto_is_stored_as_the_default() -> None:

@@ -389,9 +389,9 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
 @pytest.mark.parametrize(
     ("activations", "expected"),
     [
-        (["Softmax"] * 5, "5 share an architecture"),
-        pytest.param(["Softmax"] * 3 + ["Identity"], "3 of 4 share an architecture", marks=pytest.mark.slow),
-        (["Identity"] * 2 + ["Softmax"] * 3 + ["Neg"], "3 and 2 of 6 share an architecture each"),
+        (["Softmax"] * 5, "5 models with 1 architecture"),
+        pytest.param(["Softmax"] * 3 + ["Identity"], "4 models with 2 architectures", marks=pytest.mark.slow),
+        (["Identity"] * 2 + ["Softmax"] * 3 + ["Neg"], "6 models with 3 architectures"),
     ],
 )
 def test_comment_counts_members_per_architecture(

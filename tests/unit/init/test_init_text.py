@@ -87,7 +87,7 @@ def test_truncation_is_written_and_reported(
     (folder / "tokenizer_config.json").unlink()
     if config is not None:
         (folder / "tokenizer_config.json").write_text(json.dumps(config))
-    done = ensemblectl("init", folder, "--text")
+    done = ensemblectl("init", folder, "--text", "--verbose")
     assert done.returncode == 0, done.stderr
     spec = load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec
     assert spec.members[0].prepare.truncation == Truncation(max_length=length, side=side)

@@ -48,10 +48,10 @@ def test_init_and_push_name_the_column_of_each_type_and_example() -> None:
     examples = ["Paris", "2024-01-15", "", "Rome", "", "no"]
     text = render_table(["city", "signed up", "y"], ["Category", "Date", "String"], examples)
     expected = """\
-      columnTypes:
-        - Category  # city
-        - Date      # "signed up"
-        - String    # "y"
+      columnTypes: [
+        Category,  # city
+        Date,      # "signed up"
+        String]
       examples: [
         # city   "signed up"   "y"
           Paris, "2024-01-15", "",
@@ -59,6 +59,21 @@ def test_init_and_push_name_the_column_of_each_type_and_example() -> None:
 """
     assert expected in text
     assert strip_lines(expected) in strip_lines(push(text))
+
+
+def test_columns_of_the_default_type_share_their_lines() -> None:
+    types = ["String"] * 200
+    types[70] = "Date"
+
+    text = render_table([f"c{index}" for index in range(200)], types, [])
+
+    assert sum("String" in line for line in text.splitlines()) < 20
+    assert "Date,    # c70" in text
+    assert load_manifest(text, folder="/").ensemble.spec.inputs[0].column_types == tuple(types)
+
+
+def test_default_rule_is_shown() -> None:
+    assert yaml.safe_load(render_table(["city"], ["String"], []))["spec"]["combination"] == {"rule": "Mean"}
 
 
 def test_each_example_of_a_wide_table_is_below_its_name() -> None:
@@ -149,11 +164,11 @@ def test_released_spec_keeps_its_hash_when_it_is_written_again(folder: str) -> N
     old, new = (load_manifest(each, folder="/models").ensemble.spec for each in (released, text))
     assert new == old
     assert hash_desired_spec(new) == hash_desired_spec(old)
-    assert "rule: Mean" not in text
+    assert "    rule: " in text or "{rule: " in text
 
 
 @pytest.mark.parametrize(("weights", "expected"), [([1.0, 1], [None, None]), ([1, 3], [1, 3])])
-def test_imported_spec_has_no_defaults(weights: list[float], expected: list[float | None]) -> None:
+def test_imported_spec_has_no_defaults_but_the_rule(weights: list[float], expected: list[float | None]) -> None:
     model = MODEL | {"allowPickle": False}
     members = [{"name": "a", "model": model, "precision": "FP32", "weight": weight} for weight in weights]
     spec = {"members": members, "combination": {"rule": "Mean"}, "serving": {"timeoutMs": 30_000, "drainMs": 1}}
@@ -161,7 +176,11 @@ def test_imported_spec_has_no_defaults(weights: list[float], expected: list[floa
     written: dict[str, Any] = yaml.safe_load(render_spec("a", spec))["spec"]
 
     assert [member.pop("weight", None) for member in written["members"]] == expected
-    assert written == {"members": [{"name": "a", "model": MODEL}] * 2, "serving": {"drainMs": 1}}
+    assert written == {
+        "members": [{"name": "a", "model": MODEL}] * 2,
+        "combination": {"rule": "Mean"},
+        "serving": {"drainMs": 1},
+    }
 
 
 def test_return_to_the_default_precision_removes_the_field() -> None:

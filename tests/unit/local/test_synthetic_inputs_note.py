@@ -49,6 +49,8 @@ def test_only_possible_trees_and_text_get_the_advice(
     header = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "e"}}
     (tmp_path / "e.yaml").write_text(yaml.safe_dump(header | {"spec": spec}))
 
-    planning.prepare_planning(tmp_path / "e.yaml", [])
+    prepared = planning.prepare_planning(tmp_path / "e.yaml", [])
+    assert "synthetic" not in caplog.text, "the commands that show no speed also prepare a plan"
+    planning.advise_real_rows(prepared)
 
     assert ("profile --data" in caplog.text) == is_advised

@@ -109,10 +109,10 @@ def test_detections_are_saved_as_one_line_per_box(tmp_path: Path) -> None:
     ("spec", "row", "expected"),
     [
         (None, [0.25, 0.75], "0.25 0.75"),
-        (output("MultiClass", 2), [0.25, 0.75], "dog 0.75, cat 0.25"),
+        (output("MultiClass", 2), [0.25, 0.75], "cat 0.25, dog 0.75"),
         (output("Binary"), 0.25, "cat 0.75, dog 0.25"),
         (output("Binary", 2), [np.nan, np.nan], "nan nan"),
-        (output("MultiLabel", 2), [0.75, 0.875], "dog 0.875, cat 0.75"),
+        (output("MultiLabel", 2), [0.75, 0.875], "cat 0.75, dog 0.875"),
         (output("Quantiles", 2, quantiles=[0.1, 0.9]), [1, 2], "q0.1 1, q0.9 2"),
         (output("MeanVariance", 2, spread="StdDev"), [1, 2], "mean 1, StdDev 2"),
         (output("Segmentation", 2, 1, 4), [[[1, 0, 0, 0]], [[0, 1, 1, 1]]], "2x1x4: dog 75.0%, cat 25.0%"),

@@ -11,7 +11,8 @@ from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import DataError
 from ensemblectl.data.file_layout import Item
-from ensemblectl.verify.expected import locate_rows, pair_with_expected
+from ensemblectl.verify.expected import pair_with_expected
+from ensemblectl.verify.expected_files import locate_rows
 from ensemblectl.verify.rows import SelectedRows
 from ensemblectl.verify.samples import choose_sample_rows
 

@@ -200,7 +200,7 @@ def test_python_member_has_no_independent_reference(tmp_path):
     source = {"className": "Member", "allowCode": True}
     result = check(tmp_path / "member.py", "Python", tmp_path / "rows.csv", np.zeros((2, 2)), source=source)
     assert not result.comparisons
-    assert "--expected" in result.cause
+    assert result.reason == "NoReference"
     assert result.reason is UnverifiedReason.NO_REFERENCE
 
 
@@ -384,3 +384,10 @@ def test_catboost_gets_the_texts_that_astype_str_gave_it(tmp_path):
     result = check(save(model, tmp_path), "CatBoost", write_csv(table, tmp_path), model.predict_proba(trained_on))
     assert is_match(result)
     assert not result.rejected_rows
+
+
+def test_catboost_gets_the_versions_that_pandas_reads_as_floats(tmp_path):
+    table = make_table(120, categories=False)
+    table["version"] = pd.Categorical(np.array(["7.1", "9", "10"])[make_target(table, 3)])
+    model = train("CatBoost", table)
+    assert is_match(check(save(model, tmp_path), "CatBoost", write_csv(table, tmp_path), model.predict_proba(table)))

@@ -15,6 +15,8 @@ from ensemblectl.cli.output import OutputFormat
 from ensemblectl.data.files import TextFormat
 from ensemblectl.verify import run
 from ensemblectl.verify.commands import DeliberateDifference, MemberCheck, RejectedRow
+from ensemblectl.verify.evidence import apply_own_results
+from ensemblectl.verify.rendering import describe_result, list_findings
 from ensemblectl.verify.report import VerificationReport
 
 EQUAL = Comparison(output="y", rows=9, tolerance=0.1, largest_difference=0, is_mismatch=False)
@@ -49,10 +51,21 @@ def get_exit_code(function, *arguments, **options):
         (VERIFIED, {"transforms": [NO_REFERENCE]}, 0, 80),
         (VERIFIED, {"rejected_rows": {4: "too long"}}, 0, 80),
         (REJECTS, {"rejected_rows": {4: "NaN"}}, 0, 0),
+        (REJECTS, {}, 0, 80),
+        (REJECTS, {"expected": [EQUAL]}, 0, 0),
+        (VERIFIED, {"guesses": ["the kind"]}, 0, 80),
+        (VERIFIED, {"guesses": ["the kind"], "expected": [EQUAL]}, 0, 0),
+        (DIFFERS, {"expected": [EQUAL]}, 0, 0),
+        (DIFFERS, {"saved": [EQUAL]}, 0, 0),
+        (DIFFERS, {"saved": [EQUAL], "expected": [UNEQUAL]}, 79, 79),
+        (DIFFERS, {"expected": [EQUAL], "is_expected_served": True}, 79, 79),
+        (DIFFERS, {"expected": [EQUAL.model_copy(update={"output": "z"})], "uncompared_outputs": ["y"]}, 79, 79),
+        (VERIFIED, {"expected": [EQUAL], "records": DIFFERS}, 79, 79),
+        (VERIFIED, {"expected": [EQUAL], "records": NO_REFERENCE}, 0, 80),
     ],
 )
 def test_exit_codes(monkeypatch, member, fields, code, strict_code):
-    verification = run.Verification(VerificationReport(9, 10, [VERIFIED, member], **fields))
+    verification = run.Verification(apply_own_results(VerificationReport(9, 10, [VERIFIED, member], **fields)))
     monkeypatch.setattr(verify, "verify_manifest", lambda *_: verification)
     monkeypatch.setattr(run, "_verify", lambda *_: verification)
     monkeypatch.setattr(run, "_count_init_rows", lambda _: 9)
@@ -62,20 +75,39 @@ def test_exit_codes(monkeypatch, member, fields, code, strict_code):
         assert get_exit_code(verify.show_verification, "e.yaml", options, OutputFormat.TABLE) == verify_code
         assert get_exit_code(run.verify_new_manifest, None, Path("x"), TextFormat(), None, strict=strict) == init_code
     assert verification.report.to_document()["result"] == {0: "match", 79: "mismatch", 80: "unverified"}[strict_code]
+    _, verdict = describe_result(verification.report)
+    assert verdict.startswith("the ensemble is verified") == (code == 0 and bool(fields.keys() & {"expected", "saved"}))
 
 
 def test_summary_counts_members_and_rows():
-    lines = list(VerificationReport(10, 50, [VERIFIED, DIFFERS, NO_REFERENCE, OTHER_VERSIONS]).summarize())
+    counts, _ = describe_result(VerificationReport(10, 50, [VERIFIED, DIFFERS, NO_REFERENCE, OTHER_VERSIONS]))
 
-    assert lines[0].startswith("verified a against")
-    assert lines[-1] == "9 of 50 rows compared; 1 of 4 members verified, 1 differing, 2 unverified"
+    assert counts.startswith("9 of 50 rows compared; 1 of 4 members match")
+
+
+def test_libraries_do_not_verify_the_ensemble():
+    report = VerificationReport(9, 9, [VERIFIED])
+
+    _, verdict = describe_result(report)
+
+    assert not report.to_document()["isEnsembleVerified"]
+    assert all(words in verdict for words in ("match their libraries", "not checked", "--expected", "ensemblectl.save"))
+
+
+def test_own_predictions_verify_only_the_outputs_that_they_have():
+    report = VerificationReport(
+        9, 9, [VERIFIED], [EQUAL], uncompared_outputs=["box", "label"], derived_outputs=["label"]
+    )
+
+    assert not report.is_ensemble_verified
+    assert "lacks box" in describe_result(report)[-1]
 
 
 def test_summary_has_the_cause_and_the_size_of_a_deliberate_difference():
     difference = DeliberateDifference(cause="early stopping", comparison=UNEQUAL)
     report = VerificationReport(9, 9, [VERIFIED.model_copy(update={"deliberate_differences": [difference]})])
 
-    assert any("0.3" in line and "early stopping" in line for line in report.summarize())
+    assert any("0.3" in line and "early stopping" in line for line in list_findings(report))
 
 
 def test_files_are_named():

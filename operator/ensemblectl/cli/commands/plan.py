@@ -12,7 +12,7 @@ from ensemble_runtime.util.formatting import format_number
 from ensemblectl.cli.output import OutputFormat, emit, save_html
 from ensemblectl.data.sample import SampleFile
 from ensemblectl.local.plan_selection import SelectedPlan, measure_best_plans, select_plan
-from ensemblectl.local.planning import PlanningInput, prepare_planning
+from ensemblectl.local.planning import PlanningInput, advise_real_rows, prepare_planning
 from ensemblectl.local.serving import describe_gateway_limit
 from ensemblectl.reports.plan_tables import (
     explanation_document,
@@ -48,6 +48,7 @@ def show_plan(
         EnsembleError: The manifest, a model or a device is invalid or missing, or the members do not fit.
     """
     prepared = prepare_planning(file, profiles, data=data)
+    advise_real_rows(prepared)
     if measure:
         selected = measure_best_plans(prepared, seconds)
         _print_trials(selected, output)

@@ -13,7 +13,7 @@ from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.data.sample import SampleFile
-from ensemblectl.local.planning import PlanningInput, prepare_planning, with_interference
+from ensemblectl.local.planning import PlanningInput, advise_real_rows, prepare_planning, with_interference
 from ensemblectl.local.profile_documents import build_profile_document, list_member_profiles
 from ensemblectl.messages import format_duration
 from ensemblectl.reports.terminal import titled_table
@@ -40,6 +40,7 @@ def show_profiles(
         EnsembleError: The manifest, a model or a device is invalid or missing, or profiling failed.
     """
     prepared = prepare_planning(file, profiles, refresh=refresh, data=data)
+    advise_real_rows(prepared)
     if pairs:
         prepared = with_interference(prepared)
     known = list(list_member_profiles(prepared))

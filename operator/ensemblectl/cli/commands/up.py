@@ -18,7 +18,7 @@ from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.client.server import API_KEY_VARIABLE
 from ensemblectl.data.sample import SampleFile
-from ensemblectl.messages import note
+from ensemblectl.messages import announce, note
 from ensemblectl.optimize.rendering import suggest_optimization
 from ensemblectl.reports.plan_tables import render_plan
 from ensemblectl.up.foreground import Deployment, serve_manifest
@@ -39,10 +39,10 @@ def serve(
     data: SampleFile | None,
     watch: bool,
 ) -> None:
-    """Run `serve_manifest`, and print the plan and the server's address."""
+    """Run `serve_manifest`, and print the server's address, and with `verbose` the plan."""
 
     def print_plan(deployment: Deployment) -> None:
-        if output is OutputFormat.TABLE:
+        if verbose and output is OutputFormat.TABLE:
             emit(output, None, lambda: render_plan(deployment.plan, deployment.measured_rate))
 
     def print_address(deployment: Deployment, url: str) -> None:
@@ -54,7 +54,10 @@ def serve(
             if deployment.measured_rate:
                 document["measuredRate"] = deployment.measured_rate
             emit(output, document, lambda: "")
-        note(ready_message(deployment.config, url))
+        announce(ready_message(deployment.config, url))
+        hint = suggest_optimization(deployment.config)
+        if hint is not None:
+            note(hint)
 
     serve_manifest(
         file,
@@ -73,9 +76,9 @@ def ready_message(config: RuntimeConfig, url: str) -> str:
     """Return the message that announces a ready server, with example commands."""
     location = f"{url}, with a web UI" if config.serving.page else url
     key_hint = f", with an API key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
-    lines = ["", f"'{config.name}' is ready at {location} (Ctrl-C stops it). In another terminal{key_hint}:"]
+    lines = [f"'{config.name}' is ready at {location}", f"Ctrl-C stops it. In another terminal{key_hint}:"]
     lines += [f"  {command}" for command in _list_example_commands(config, url)]
-    return "\n".join([*filter(None, [suggest_optimization(config)]), *lines])
+    return "\n".join(lines)
 
 
 def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:

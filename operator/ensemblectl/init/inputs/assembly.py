@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.tables.columns import find_columns, match_columns
@@ -24,6 +25,8 @@ from ensemblectl.messages import format_names
 
 _MAX_INPUTS = 64
 """The limit of a manifest."""
+_MAX_TABLE_COLUMNS = 4096
+"""A longer vector without names is a signal, such as audio."""
 
 
 def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
@@ -218,8 +221,11 @@ def _infer_unnamed_table(models: Sequence[InspectedModel], decisions: Decisions)
                 is_guess=True,
             )
         tensor = replace(tensor, examples=tensor.examples or list_unnamed_examples(features))
-    if tensor.shape != (1,) and tensor.datatype.fractions:
-        decisions.add(
+    if 1 < count_columns(models[0]) <= _MAX_TABLE_COLUMNS and tensor.datatype.fractions:
+        # A network's vector may as well hold pixels or samples. `predict` warns if it is read from a table.
+        is_table = any(format_info(model.signature.format).is_tabular for model in models)
+        report = decisions.add if is_table else decisions.add_detail
+        report(
             f"input '{tensor.name}': no column names, so table columns are taken by position; to match them by "
             "name, pass --data SAMPLE.csv or --columns A,B,..."
         )
@@ -232,7 +238,7 @@ def _infer_plain_table(models: Sequence[InspectedModel], names: ColumnNames, dec
     columns = tuple(dict.fromkeys(name for own in (max(per_model, key=len), *per_model) for name in own))
     inferred = _match_inputs([model.with_sample(inputs=((-1, len(columns)),)) for model in models], decisions)
     tensor = with_fields(inferred.tensors[0], columns=columns)
-    decisions.add(
+    decisions.add_detail(
         f"input '{tensor.name}': columns {format_names(columns)}; evidence: {names.evidence}; override: --columns "
         "A,B,..."
     )
@@ -247,4 +253,4 @@ def _infer_plain_table(models: Sequence[InspectedModel], names: ColumnNames, dec
 def _report_subsets(models: Sequence[InspectedModel], subsets: Sequence[Names], decisions: Decisions) -> None:
     for model, names in zip(models, subsets, strict=True):
         if names:
-            decisions.add(f"{model.file} takes the columns {format_names(names)}")
+            decisions.add_detail(f"{model.file} takes the columns {format_names(names)}")

@@ -153,11 +153,13 @@ def _report_columns(
     for tensor, own in tensors:
         listed = format_names(column.name for column in own)
         if tensor.datatype is Datatype.BYTES:
-            decisions.add(f"input '{tensor.name}': text columns {listed}; evidence: the models' features")
+            decisions.add_detail(f"input '{tensor.name}': text columns {listed}; evidence: the models' features")
         else:
-            decisions.add(f"input '{tensor.name}': columns {listed}; evidence: {evidence}; override: --columns A,B,...")
+            decisions.add_detail(
+                f"input '{tensor.name}': columns {listed}; evidence: {evidence}; override: --columns A,B,..."
+            )
     if any(column.is_from_sample for column in columns):
-        decisions.add("the inputs' `examples` hold values from --data, on which members are warmed up and profiled")
+        decisions.add("the manifest's `examples` hold values from --data; protect it accordingly")
     guessed = [f"{column.name} ({column.type})" for column in columns if column.is_guess]
     if guessed:
         decisions.add(

@@ -90,7 +90,9 @@ def _adopt_shared_classes(model: InspectedModel, names: Names, shared: Names, de
         return shared
     if set(names) <= set(shared):
         return names
-    decisions.add(f"{model.file}: classes {format_names(names)} become {format_names(shared)}; evidence: --classes")
+    decisions.add_detail(
+        f"{model.file}: classes {format_names(names)} become {format_names(shared)}; evidence: --classes"
+    )
     return shared
 
 

@@ -103,7 +103,7 @@ def _is_text(labels: MatchedOutput) -> bool:
 
 def derive_output(name: str, task: Task, source: EnsembleTensor, decisions: Decisions) -> EnsembleTensor:
     """Return a label or an uncertainty map that is computed from the combined probabilities of `source`."""
-    decisions.add(
+    decisions.add_detail(
         f"output '{name}': {task.kind} (derived from the combined '{source.name}'); evidence: {task.reason}; "
         f"override: --task {name}=skip"
     )

@@ -9,7 +9,7 @@ from dataclasses import replace
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.evidence import InspectedModel
 from ensemblectl.init.samples import list_output_names
-from ensemblectl.init.tasks import Task, format_kind, format_levels
+from ensemblectl.init.tasks import TASK_OPTION, Task, format_kind, format_levels
 from ensemblectl.init.tensors import EnsembleTensor, with_fields
 from ensemblectl.messages import format_names
 
@@ -21,7 +21,8 @@ def declare_kind(tensor: EnsembleTensor, task: Task, detail: str, decisions: Dec
     option = f"--task {tensor.name}="
     tensor = with_fields(tensor, kind=task.kind)
     if not task.is_guess:
-        decisions.add(f"{summary}; override: {option}KIND")
+        is_declared = task.reason == TASK_OPTION
+        decisions.add(summary if is_declared else f"{summary}; override: {option}KIND")
         return tensor
     kind = format_kind(task.kind)
     parameter = task.layout or task.spread or format_levels(task)

@@ -11,7 +11,7 @@ from typing import Any
 
 from ensemble_runtime.config.model_description import ImagePreprocessing
 from ensemble_runtime.errors import ModelUnavailableError
-from ensemblectl.choices import MEAN_AND_STD, Normalization
+from ensemblectl.choices import DECLARED_GRAPH_SUFFIX, MEAN_AND_STD, Normalization
 
 _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 _LUMA_WEIGHTS = (19595 / 2**16, 38470 / 2**16, 7471 / 2**16)
@@ -141,6 +141,8 @@ class ImageGraph:
     """The model's channels: 3 for RGB, or 1 for grayscale."""
     image_channels: int = 3
     """The channels of the graph's input. A grayscale model gets RGB images if other members need them."""
+    replaces_published: bool = False
+    """Whether `--normalize` overrides the preprocessing in the model's files."""
 
     @property
     def statistics(self) -> _Statistics:
@@ -164,7 +166,8 @@ class ImageGraph:
         colors = "-bgr" if self.is_bgr else ""
         if self.channels == 1:
             colors = "-gray" if self.image_channels == 1 else "-rgb-to-gray"
-        return f"prepare-image-{self.height}x{self.width}-{steps}{colors}{channels_last}.onnx"
+        suffix = DECLARED_GRAPH_SUFFIX if self.replaces_published else ".onnx"
+        return f"prepare-image-{self.height}x{self.width}-{steps}{colors}{channels_last}{suffix}"
 
     def content(self) -> bytes:
         """Serialize the graph deterministically."""

@@ -100,7 +100,8 @@ def _check_against_published(model: InspectedModel, graph: ImageGraph, decisions
     """Report or reject each way in which the graph departs from the published preprocessing."""
     images = graph.trained_with
     if isinstance(images, Normalization):
-        if model.images or model.images_error:
+        is_guessed = model.images is not None and model.images.guess is not None
+        if graph.replaces_published and not is_guessed:
             decisions.add(f"{model.file}: --normalize replaces all of its published preprocessing, including any crop")
         return
     if images.other_filter and graph.resizes:
@@ -138,7 +139,8 @@ def _choose_graph(
         if size == -1 and -1 in model_size:
             raise ModelInvalidError(f"{model.file}: the model has no fixed image size; choose one with --image N")
         height, width = (size if own == -1 else own for own in model_size)
-        return ImageGraph(height, width, normalize, channels_last)
+        has_published = bool(model.images or model.images_error)
+        return ImageGraph(height, width, normalize, channels_last, replaces_published=has_published)
     images = model.images
     if images is None and model.images_error:
         raise ModelInvalidError(

@@ -72,7 +72,7 @@ def add_photo_transform(
         return signature, tuple(graphs)
 
     mapping = "" if photo.keeps_outputs(parts) else ", and boxes and masks are returned in the photo's pixels"
-    signature.decisions.add(f"the transform Photo resizes photos of any size{mapping}")
+    signature.decisions.add_detail(f"the transform Photo resizes photos of any size{mapping}")
     for mask in masks:
         signature.decisions.add(
             f"output '{mask.name}': the labels of '{mask.fields['of']}', which is returned only on request"

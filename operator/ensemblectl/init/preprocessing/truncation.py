@@ -28,7 +28,7 @@ def limit_texts(
     max_length = max(truncation.max_length or _PROBED_TOKENS for truncation in truncations)
     max_bytes = max(_MIN_TEXT_BYTES, _BYTES_PER_TOKEN * max_length)
     text = with_fields(replace(signature.inputs[0], max_length=max_length), maxBytes=max_bytes)
-    signature.decisions.add(f"a text of more than {max_bytes} bytes is rejected; to accept it, raise `maxBytes`")
+    signature.decisions.add_detail(f"a text of more than {max_bytes} bytes is rejected; to accept it, raise `maxBytes`")
     return replace(signature, inputs=(text,)), truncations
 
 
@@ -54,7 +54,8 @@ def _choose_truncation(model: InspectedModel, decisions: Decisions) -> Truncatio
         reason = "as by its tokenizer"
 
     side = tokenizer.side.value.lower()
-    decisions.add(f"{model.name}: texts are truncated on the {side} to {max_length} tokens, {reason}")
+    report = decisions.add_detail if max_length == tokenizer.max_length else decisions.add
+    report(f"{model.name}: texts are truncated on the {side} to {max_length} tokens, {reason}")
     if tokenizer.saved_length is not None and tokenizer.saved_length < max_length:
         decisions.add(
             f"{model.name}: tokenizer.json was saved with a length of {tokenizer.saved_length}, which transformers "

@@ -233,7 +233,8 @@ def _read_metadata(model: InspectedModel, sample: SampleOutput) -> Task | None:
 def _read_operator(sample: SampleOutput) -> Task | None:
     """Return the task that one model's last operator shows."""
     operator = sample.operator
-    reason = f"the graph ends in {operator}"
+    is_whole_model = operator in (LastOperator.CLASSIFIER, LastOperator.REGRESSOR)
+    reason = f"the model is {operator}" if is_whole_model else f"the model ends in {operator}"
     if not is_float(sample):
         return Task(OutputKind.SEGMENTATION, reason) if operator is LastOperator.ARGMAX else None
     if operator is LastOperator.REGRESSOR and not sample.distributions:

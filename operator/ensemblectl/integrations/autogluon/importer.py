@@ -80,7 +80,7 @@ def _report(result: ImportedPredictor, decisions: Decisions) -> None:
     for output in result["outputs"]:
         for field in ("temperature", "offsets", "threshold"):
             if field in output:
-                decisions.add(f"output '{output['name']}': {field} {output[field]}; evidence: the predictor")
+                decisions.add_detail(f"output '{output['name']}': {field} {output[field]}; evidence: the predictor")
 
 
 IMPORTER = Importer(

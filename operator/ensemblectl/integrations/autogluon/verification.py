@@ -22,7 +22,7 @@ def check_predictor(served: ServedItems) -> MemberCheck:
     transform, *others = served.spec.transforms or ()
     options = transform.parse_options()
     if others or not isinstance(options, AutoGluonOptions):
-        return MemberCheck(member=ENSEMBLE, cause="AutoGluon cannot run the other transforms; use --expected")
+        return MemberCheck(member=ENSEMBLE, cause="AutoGluon cannot run the other transforms")
     folder = _find_predictor((transform.files or {})["generator"].uri, options.predictor)
     if folder is None:
         cause = "the original predictor is not at `transforms[0].options.predictor`; set its absolute path there"

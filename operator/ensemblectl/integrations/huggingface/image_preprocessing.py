@@ -20,6 +20,8 @@ from ensemble_runtime.errors import ModelInvalidError
 _Fields = dict[str, Any]
 """Some fields of `ImagePreprocessing`."""
 
+GUESSED = "a checkpoint does not record its preprocessing, so `export` assumed that of its architecture"
+
 _Side = Annotated[int, Field(gt=0, le=8192)]
 _Mean = Annotated[float, Field(ge=-1e6, le=1e6)]
 _Scale = Annotated[float, Field(ge=1e-6, le=1e6)]
@@ -120,6 +122,16 @@ class _Settings:
             self.reject(min(unknown), "has an unknown effect")
 
 
+def has_guessed_preprocessing(config: Mapping[str, Any]) -> bool:
+    """Return whether `export` has filled `pretrained_cfg` with the defaults of an architecture.
+
+    A pretrained tag, as in `timm:resnet50.a1_in1k`, declares them. So does `pretrained_cfg_is_guess: false`.
+    """
+    library, _, name = str(config.get("architecture")).partition(":")
+    is_default = library in ("timm", "torchvision") and bool(name) and "." not in name
+    return bool(config.get("pretrained_cfg_is_guess", is_default))
+
+
 def parse_image_preprocessing(config: Mapping[str, Any], processor: Mapping[str, Any]) -> ImagePreprocessing | None:
     """Parse `config.json` and `preprocessor_config.json`. Return None if neither describes images.
 
@@ -128,7 +140,8 @@ def parse_image_preprocessing(config: Mapping[str, Any], processor: Mapping[str,
     """
     timm_config = config.get("pretrained_cfg")
     if isinstance(timm_config, dict):
-        return _parse_timm(_Settings("config.json's pretrained_cfg", timm_config))
+        images = _parse_timm(_Settings("config.json's pretrained_cfg", timm_config))
+        return images.model_copy(update={"guess": GUESSED}) if has_guessed_preprocessing(config) else images
     is_audio = "sampling_rate" in processor
     if not processor or is_audio:
         return None

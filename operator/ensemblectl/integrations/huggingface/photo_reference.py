@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
+from ensemblectl.integrations.huggingface.image_preprocessing import GUESSED, has_guessed_preprocessing
 from ensemblectl.integrations.huggingface.text_reference import find_score_kind
 from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, Outputs, Reference
 from ensemblectl.verify.references.libraries.networks import open_network
@@ -22,10 +23,7 @@ from ensemblectl.verify.references.libraries.photos import GRAPH_ROUNDING, Photo
 _PROBE_SIZE = (96, 64)
 _TOP_BOXES = 100
 """Some processors return so many boxes, even for fewer queries."""
-_CAUSE = (
-    "the manifest's resizing, crop, channel order or normalization is not that of {}; if it is that of training, pass "
-    "--expected"
-)
+_CAUSE = "the manifest's resizing, crop, channel order or normalization is not that of {}"
 
 
 @dataclass(frozen=True)
@@ -60,6 +58,8 @@ def open_photo_reference(subject: PhotoSubject) -> Reference | None:
     """Return the reference of a model whose files describe its preprocessing."""
     if subject.embedded.get("author") == "Ultralytics":  # the files beside it belong to another model
         return None
+    if has_guessed_preprocessing(subject.config):
+        raise NoReferenceError(GUESSED)
     if "pretrained_cfg" in subject.config:
         # `export` also describes the models of torchvision in timm's terms, but timm is not their library.
         is_torchvision = str(subject.config.get("architecture")).startswith("torchvision:")
@@ -85,11 +85,6 @@ def _open_timm(subject: PhotoSubject) -> Reference:
     as_served = replace(default, applies_orientation=bool(causes))
     reference = _build_reference(subject, f"timm {timm.__version__}", default, as_served, causes)
     reference.usual_cause = _CAUSE.format("config.json")
-    if str(subject.config.get("architecture")).startswith("timm:"):
-        reference.notes.append(
-            "a checkpoint does not record its preprocessing, so this is timm's for the architecture; if training "
-            "used another, pass --expected"
-        )
     return reference
 
 
@@ -124,7 +119,7 @@ def _build_reference(
     size = _find_fixed_size(subject)
     if size not in (None, pixels.shape[2:]):
         raise NoReferenceError(
-            f"{library} makes images of the size {pixels.shape[2:]}, and the model takes only {size}; use --expected"
+            f"{library} makes images of the size {pixels.shape[2:]}, and the model takes only {size}"
         )
     # Some exports end in a softmax. Only values that cannot be probabilities show that this one does not.
     are_logits = all(values.min() < 0 or values.max() > 1 for values in default.network(pixels).values())
@@ -156,7 +151,7 @@ def _find_fixed_size(subject: PhotoSubject) -> tuple[int, ...] | None:
 def _open_network(subject: PhotoSubject) -> Callable[[Array], Outputs]:
     outer_sizes = subject.input_shape[::2]
     if 1 in outer_sizes and 3 not in outer_sizes:
-        raise NoReferenceError("the published preprocessing is for RGB, and the model has one channel; use --expected")
+        raise NoReferenceError("the published preprocessing is for RGB, and the model has one channel")
     network = open_network(subject.path, subject.format)
     if _is_channels_last(subject):
         return lambda pixels: network(pixels.transpose(0, 2, 3, 1))

@@ -129,7 +129,7 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
     try:
         original = _find_original(exported, config)
         if original.find("modules.json") and "sentence_embedding" in _list_output_names(subject):
-            return _open_sentence_transformer(original, texts)
+            return _open_sentence_transformer(original, subject, texts)
         network = _load_network(original, config)
         library = f"transformers {transformers.__version__}"
     except (OSError, ValueError, ImportError, AttributeError, ReferenceFailedError) as error:
@@ -138,7 +138,10 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
         library = f"transformers {transformers.__version__} (tokenizer only)"
         notes.append(f"the network ran in ONNX Runtime, because the original model is unavailable: {error}")
     tokenizer = _load_tokenizer(original, exported)
-    pipeline = _Pipeline(tokenizer, network, texts, _choose_length(tokenizer, config), tokenizer.truncation_side)
+    default = _Pipeline(tokenizer, network, texts, _choose_length(tokenizer, config), tokenizer.truncation_side)
+    max_length, side = _read_truncation(subject, config, default.max_length, default.side)
+    pipeline = replace(default, max_length=max_length, side=side)
+    is_declared = (max_length, side) != (default.max_length, default.side)
     declared_lengths = tuple(spec.max_length for spec in subject.inputs if spec.text)
     labels = config.get("id2label", {})
     return Reference(
@@ -149,8 +152,26 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
         list_hypotheses=partial(pipeline.list_hypotheses, (*declared_lengths, *_COMMON_LENGTHS)),
         list_traits=pipeline.list_traits,
         notes=notes,
+        overridden_calls={_describe_truncation(max_length, side): default.predict} if is_declared else {},
         score_kind=find_score_kind(config),
     )
+
+
+def _read_truncation(
+    subject: Subject, config: Mapping[str, Any], max_length: int | None, side: str
+) -> tuple[int | None, str]:
+    """Return the length and the side that the manifest declares. `max_length` and `side` are those of the library."""
+    declared = subject.member.prepare.truncation if subject.member.prepare else None
+    if declared is None:
+        return max_length, side
+    if declared.max_length is not None:
+        limits = [spec.max_length for spec in subject.inputs if spec.text]
+        max_length = min(declared.max_length, config.get("max_position_embeddings") or _UNSET_LENGTH, *limits)
+    return max_length, side if declared.side is None else declared.side.value.lower()
+
+
+def _describe_truncation(max_length: int | None, side: str) -> str:
+    return f"the manifest truncates texts on the {side} to {max_length} tokens, unlike the saved tokenizer"
 
 
 def find_score_kind(config: Mapping[str, Any]) -> OutputKind | None:
@@ -251,7 +272,7 @@ def _choose_length(tokenizer: Any, config: Mapping[str, Any]) -> int | None:
     return None if length >= _UNSET_LENGTH else length
 
 
-def _open_sentence_transformer(repository: _Repository, texts: Array) -> Reference:
+def _open_sentence_transformer(repository: _Repository, subject: Subject, texts: Array) -> Reference:
     if repository.is_copy:
         raise ReferenceFailedError("sentence-transformers loads only from a local folder or the Hub")
     import sentence_transformers
@@ -259,7 +280,16 @@ def _open_sentence_transformer(repository: _Repository, texts: Array) -> Referen
     model = sentence_transformers.SentenceTransformer(
         repository.name, device="cpu", revision=repository.revision, trust_remote_code=False
     )
+    default = model.max_seq_length, model.tokenizer.truncation_side
+    declared = _read_truncation(subject, repository.read_json("config.json"), *default)
+
+    def encode(max_length: int | None, side: str, rows: Array) -> Outputs:
+        model.max_seq_length = max_length
+        model.tokenizer.truncation_side = side
+        return {"sentence_embedding": model.encode(texts[rows, 0].tolist(), show_progress_bar=False)}
+
     return Reference(
         f"sentence-transformers {sentence_transformers.__version__}",
-        lambda rows: {"sentence_embedding": model.encode(texts[rows, 0].tolist(), show_progress_bar=False)},
+        partial(encode, *declared),
+        overridden_calls={} if declared == default else {_describe_truncation(*declared): partial(encode, *default)},
     )

@@ -149,7 +149,9 @@ def _find_postprocessing(request: ImportRequest, folds: tuple[str, ...]) -> Path
 def _report_decisions(request: ImportRequest, model: NnUNetModel, exported: ExportedFolds) -> None:
     size = " x ".join(map(str, exported.patch_size))
     mirrorings = 2 ** len(exported.mirror_axes)
-    request.decisions.add(f"configuration {model.configuration}: patches of {size}, each in {mirrorings} mirrorings")
+    request.decisions.add_detail(
+        f"configuration {model.configuration}: patches of {size}, each in {mirrorings} mirrorings"
+    )
     request.decisions.add(_describe_files(model))
     if model.largest_components:
         request.decisions.add(

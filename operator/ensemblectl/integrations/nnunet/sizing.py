@@ -31,7 +31,7 @@ def choose_scan_memory(model: NnUNetModel, network: NetworkSize, decisions: Deci
     scan = ScanSize(voxels, _count_resampled_voxels(model), file_bytes, has_resampled_slices=True)
     median_mib = math.ceil(estimate_scan_bytes(scan, network, needs_probabilities=True) / MIB)
     total_mib = max(_MIN_SCAN_MIB, median_mib, min(_SIZE_MARGIN * median_mib, _AMPLE_SCAN_MIB))
-    decisions.add(
+    decisions.add_detail(
         f"the scans in progress share {total_mib:,} MiB, and one with the median {voxels:,} voxels needs up to "
         f"{median_mib:,} MiB; for larger scans, or for more at a time, raise `totalScanMemoryMib`"
     )

@@ -22,8 +22,7 @@ _SUFFIXES: dict[str, str] = {ModelFormat.ONNX: ".onnx", ModelFormat.TORCH_SCRIPT
 _MAX_BOXES = 300
 """The default of `max_det`."""
 _CAUSES = {
-    "detect": "the manifest's thresholds, classes or Letterbox are not the defaults of Ultralytics; if you have "
-    "changed them on purpose, pass --expected",
+    "detect": "the manifest's thresholds, classes or Letterbox are not the defaults of Ultralytics",
     "classify": "the manifest's resizing, crop or normalization is not that of Ultralytics",
 }
 
@@ -67,7 +66,7 @@ def _import_ultralytics(subject: PhotoSubject) -> Any:
     try:
         import ultralytics
     except ImportError as error:
-        raise ReferenceFailedError(f"{error}; install the package ultralytics, or use --expected") from error
+        raise ReferenceFailedError(f"{error}; install the package ultralytics") from error
     return ultralytics
 
 

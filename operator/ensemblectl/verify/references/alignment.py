@@ -37,7 +37,7 @@ class Alignment:
             ReferenceFailedError: The library's outputs cannot be matched with this one.
         """
         if (spec.kind is OutputKind.DETECTION) != (BOXES in library_outputs):
-            raise NoReferenceError("only one of the server and the library decodes its boxes; use --expected")
+            raise NoReferenceError("only one of the server and the library decodes its boxes")
         if spec.kind is OutputKind.DETECTION:
             return BoxPair(self._order_box_classes(spec, library_outputs[BOXES]), served)
         expected = self._select_output(spec, library_outputs, served)

@@ -87,7 +87,7 @@ def _choose_reference(member: Member) -> OpenReference:
     if member.dropout:
         raise NoReferenceError("its dropout makes every result different")
     if format_info(member.model.format).runs_code:
-        raise NoReferenceError("the server already runs the user's own code; use --expected")
+        raise NoReferenceError("the server already runs the user's own code")
     choosers: list[ChooseReference] = load_hooks("reference")
     for choose in choosers:
         if open_reference := choose(member):
@@ -96,7 +96,7 @@ def _choose_reference(member: Member) -> OpenReference:
     if (member.model.format, prepare) in _REFERENCES:
         return _REFERENCES[member.model.format, prepare]
     subject = f"format {member.model.format}" if prepare is None else "its `prepare` step"
-    raise NoReferenceError(f"only the server can run {subject}; use --expected")
+    raise NoReferenceError(f"only the server can run {subject}")
 
 
 def _reject_unsafe_file(source: ModelSource, path: Path) -> None:
@@ -149,8 +149,8 @@ class _Findings:
     """The results for one member so far."""
 
     comparisons: list[Comparison] = field(default_factory=list)
-    causes: list[str] = field(default_factory=list)
-    """The likely cause of each mismatch."""
+    causes: list[str | None] = field(default_factory=list)
+    """The likely cause of each mismatch, if there is evidence for one."""
     unconfirmed: list[str] = field(default_factory=list)
     """The settings that change predictions, and that the library cannot confirm."""
     notes: list[str] = field(default_factory=list)
@@ -158,7 +158,7 @@ class _Findings:
     def describe_cause(self) -> str | None:
         if self.causes:
             return self.causes[0]
-        return "; ".join([*self.unconfirmed, "use --expected"]) if self.unconfirmed else None
+        return "; ".join(self.unconfirmed) or None
 
 
 class _Checker:
@@ -235,6 +235,11 @@ class _Checker:
             has_other_activation = {spec.kind, reference.score_kind} == {OutputKind.MULTI_CLASS, OutputKind.MULTI_LABEL}
             if has_other_activation:
                 findings.unconfirmed.append(f"'{spec.name}' is {spec.kind}, and {reference.score_kind} in its library")
+        differences: list[DeliberateDifference] = []
+        if not findings.causes:
+            differences += self._compare_calls(member, reference, reference.overridden_calls)
+            findings.unconfirmed += dict.fromkeys(difference.cause for difference in differences)
+            differences += self._compare_calls(member, reference, reference.default_calls)
         return MemberCheck(
             member=member.name,
             library=reference.library,
@@ -243,7 +248,7 @@ class _Checker:
             notes=[*reference.notes, *findings.notes],
             reason=UnverifiedReason.NO_REFERENCE if findings.unconfirmed else None,
             rejected_rows=self._list_rejected_rows(reference, result),
-            deliberate_differences=() if findings.causes else tuple(self._compare_default_calls(member, reference)),
+            deliberate_differences=differences,
         )
 
     def _list_rejected_rows(self, reference: Reference, result: _LibraryResult) -> list[RejectedRow]:
@@ -251,9 +256,11 @@ class _Checker:
         errors.update(result.errors)
         return [RejectedRow(row=row, error=summarize_error(errors[row])) for row in sorted(errors)]
 
-    def _compare_default_calls(self, member: Member, reference: Reference) -> Iterator[DeliberateDifference]:
+    def _compare_calls(
+        self, member: Member, reference: Reference, calls: Mapping[str, Predict]
+    ) -> Iterator[DeliberateDifference]:
         tolerance = self._request.tolerances[member.name]
-        for cause, predict in reference.default_calls.items():
+        for cause, predict in calls.items():
             result = _run_library(reference.library, predict, self._rows)
             for spec in self._list_comparable_outputs(member):
                 candidate = self._pair_output(member, reference, spec, result)
@@ -266,9 +273,9 @@ class _Checker:
 
     def _require_comparable_outputs(self) -> None:
         if any(spec.kind is OutputKind.DETECTION for spec in self._request.outputs):
-            raise NoReferenceError("only the server decodes its boxes; use --expected")
+            raise NoReferenceError("only the server decodes its boxes")
         if any(spec.padding_of is not None for spec in self._request.inputs):
-            raise NoReferenceError("only the server crops its outputs to the photo; use --expected")
+            raise NoReferenceError("only the server crops its outputs to the photo")
 
     def _align(self, member: Member, reference: Reference) -> Alignment:
         request = self._request

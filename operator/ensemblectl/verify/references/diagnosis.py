@@ -15,6 +15,8 @@ _PROBE_ROWS = 16
 """The number of mismatched rows that a hypothesis must reproduce."""
 _MAX_SHARE_OF_OTHERS = 0.5
 """A trait explains nothing if most of the matching rows have it too."""
+_MAX_ROUNDING_FACTOR = 4
+"""A reduced precision explains only a difference that is within this multiple of its tolerance."""
 
 
 @dataclass(frozen=True)
@@ -36,15 +38,13 @@ class Mismatch:
         return self.values.find_mismatches(self.tolerance)
 
 
-def find_cause(mismatch: Mismatch) -> str:
-    """Return the column or the step that most likely causes a mismatch."""
+def find_cause(mismatch: Mismatch) -> str | None:
+    """Return the column or the step that most likely causes a mismatch, if there is evidence for one."""
     for explain in (_explain_by_class_order, _explain_by_hypothesis, _explain_by_trait, _explain_by_precision):
         cause = explain(mismatch)
         if cause is not None:
             return cause
-    if mismatch.reference.usual_cause is not None:
-        return mismatch.reference.usual_cause
-    return "no single column or step explains it; compare the manifest's inputs and outputs with those of training"
+    return mismatch.reference.usual_cause
 
 
 def _explain_by_class_order(mismatch: Mismatch) -> str | None:
@@ -89,4 +89,7 @@ def _explain_by_trait(mismatch: Mismatch) -> str | None:
 
 def _explain_by_precision(mismatch: Mismatch) -> str | None:
     precision = mismatch.member.precision
-    return None if precision.full else f"the member computes in {precision}; verify it with `precision: FP32`"
+    is_small = not mismatch.values.find_mismatches(_MAX_ROUNDING_FACTOR * mismatch.tolerance).any()
+    if precision.full or not is_small:
+        return None
+    return f"the member computes in {precision}; verify it with `precision: FP32`"

@@ -54,7 +54,7 @@ class Workspace:
 
     def init(self, *options: str, exit_code: int = 0) -> tuple[dict[str, Any], str]:
         """Return the spec and the messages."""
-        arguments = ["init", self.trained / "predictor", "--allow-pickle", "--strict", *options]
+        arguments = ["init", self.trained / "predictor", "--allow-pickle", "--strict", "--verbose", *options]
         done = self.run("ensemblectl", *arguments, exit_code=exit_code)
         (self.folder / "ensemble.yaml").write_text(done.stdout)
         return (yaml.safe_load(done.stdout) or {}).get("spec", {}), done.stderr
@@ -188,7 +188,7 @@ def test_logged_records_of_a_stack_are_evaluated(tmp_path: Path) -> None:
 def test_calibration_and_threshold_are_kept_and_verified(tmp_path: Path) -> None:
     workspace = Workspace(tmp_path, provide_predictor("binary"))
     spec, messages = workspace.init("--data", str(workspace.trained / "rows.csv"))
-    assert "verified (ensemble)" in messages and "left out" in messages
+    assert "members match AutoGluon" in messages and "left out" in messages
     probabilities, label = spec["outputs"]
     assert probabilities["temperature"] != 1 and label["threshold"] == 0.37
     workspace.assert_served_as_in_training(spec["transforms"][0]["options"]["model"])

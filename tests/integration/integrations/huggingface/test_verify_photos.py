@@ -23,7 +23,7 @@ from PIL import ExifTags, Image
 from scipy.special import softmax
 from typer.testing import CliRunner
 
-from ensemble_runtime.errors import UnverifiedError, VerificationError
+from ensemble_runtime.errors import ModelInvalidError, UnverifiedError, VerificationError
 from ensemblectl.cli.main import app
 from ensemblectl.verify import members
 from ensemblectl.verify.references.check import check_members
@@ -199,6 +199,21 @@ def test_missing_library_fails_and_unknown_preprocessing_is_unverified(monkeypat
     assert (checks["timm"]["reason"], checks["unknown"]["reason"]) == ("ReferenceFailed", "NoReference")
 
 
+def test_guessed_preprocessing_is_no_reference_and_declared_is_no_mismatch() -> None:
+    save_classifier("guessed", architecture="timm:resnet18", pretrained_cfg=TIMM, label_names=CLASSES)
+    save_timm("published")
+    save_photo("a.png", (120, 90))
+    with pytest.raises(ModelInvalidError, match="does not record its preprocessing"):
+        init("models/guessed", "--image", "any", "--strict")
+    ensemble = init("models", "--image", "any", "--normalize", "0-1", "--strict")
+
+    checks = verify(ensemble, "--strict", error=UnverifiedError)["members"]
+
+    assert (checks["guessed"]["result"], checks["guessed"]["library"]) == ("unverified", None)
+    assert checks["published"]["result"] == "unverified"
+    assert "declares another preprocessing" in checks["published"]["deliberateDifferences"][0]["cause"]
+
+
 @pytest.mark.slow
 def test_own_predictions_outrank_the_defaults_of_the_library() -> None:
     save_timm("timm", crop_pct=1.0, mean=[0.3] * 3)
@@ -244,9 +259,9 @@ def test_reduced_decoding_of_a_running_ensemble_excuses_nothing_else(reducing_en
 
 
 @pytest.mark.slow
-def test_exported_checkpoint_is_verified_but_its_flips_are_not(export) -> None:
+def test_checkpoint_with_a_pretrained_tag_is_verified_but_its_flips_are_not(export) -> None:
     torch.save(timm.create_model("test_resnet", num_classes=3).state_dict(), "fold.pth")
-    export("fold.pth", "--arch", "timm:test_resnet", "--shape", "pixel_values=3,64,64")
+    export("fold.pth", "--arch", "timm:test_resnet.r160_in1k", "--shape", "pixel_values=3,64,64")
     save_photo("a.jpg", (120, 90))
     ensemble = init("exported", "--image", "any")
     ensemble["spec"]["transforms"].append({"type": "Flips"})
@@ -255,7 +270,6 @@ def test_exported_checkpoint_is_verified_but_its_flips_are_not(export) -> None:
 
     (check,) = report["members"].values()
     assert check["result"] == "match"
-    assert "does not record its preprocessing" in check["notes"][0]
     assert [line["result"] for line in report["transforms"]] == ["unverified"]
 
 

@@ -28,7 +28,7 @@ def verify(manifest: str) -> dict:
 
 
 @pytest.mark.timeout(900)
-def test_wrong_truncation_side_is_found_and_named(export, tmp_path, monkeypatch):
+def test_declared_truncation_is_honored_and_leaves_the_member_unverified(export, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
     config = transformers.BertConfig(vocab_size=len(WORDS), max_position_embeddings=32, initializer_range=0.5, **sizes)
@@ -45,13 +45,14 @@ def test_wrong_truncation_side_is_found_and_named(export, tmp_path, monkeypatch)
     assert right["library"] == f"transformers {transformers.__version__}"
 
     shutil.rmtree("bert")  # the exported tokenizer's settings must be enough
-    wrong = verify(manifest.replace("side: Left", "side: Right"))
-    assert wrong["result"] == "mismatch"
-    assert wrong["library"].endswith("(tokenizer only)")
-    assert wrong["comparisons"][0]["mismatchedRows"] == [1, 3]
-    assert "truncates long texts on the right, and transformers on the left" in wrong["cause"]
+    edited = verify(manifest.replace("side: Left", "side: Right"))
+    assert edited["result"] == "unverified"
+    assert edited["comparisons"][0]["mismatchedRows"] == []
+    assert edited["library"].endswith("(tokenizer only)")
+    assert edited["deliberateDifferences"][0]["comparison"]["mismatchedRows"] == [1, 3]
+    assert "truncates texts on the right to 12 tokens" in edited["cause"]
 
     with serve_folder(Path.cwd()) as url:
         assert "file://./" in manifest
         remote = verify(manifest.replace("side: Left", "side: Right").replace("file://./", url))
-    assert (remote["result"], remote["cause"]) == (wrong["result"], wrong["cause"])
+    assert (remote["result"], remote["cause"]) == (edited["result"], edited["cause"])

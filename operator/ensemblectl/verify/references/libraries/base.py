@@ -72,6 +72,8 @@ class Reference:
     notes: list[str] = field(default_factory=list)
     default_calls: Mapping[str, Predict] = field(default_factory=dict)
     """By cause, the library's default call, where the server and `predict` deviate from it on purpose."""
+    overridden_calls: Mapping[str, Predict] = field(default_factory=dict)
+    """Like `default_calls`, for settings that the user has declared. If one matters, the member is unverified."""
     unconfirmed: str | None = None
     """A setting that `predict` had to take from the manifest, and that leaves the member unverified."""
     score_kind: OutputKind | None = None

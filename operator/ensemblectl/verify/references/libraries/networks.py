@@ -75,7 +75,7 @@ def open_onnx_reference(subject: Subject, rows: UserRows) -> Reference:
     names = [tensor.name for tensor in session.get_inputs()]
     library = f"onnxruntime {onnxruntime.__version__}"
     reference = _build_reference(library, partial(run_session, session), names, feature_names, subject, rows)
-    reference.notes.append("the ONNX file is the reference; to check its conversion too, pass --expected")
+    reference.notes.append("the ONNX file is the reference, so its conversion was not checked")
     return reference
 
 
@@ -137,6 +137,8 @@ def _build_reference(
     library: str, run: Run, input_names: Sequence[str], feature_names: Sequence[str], subject: Subject, rows: UserRows
 ) -> Reference:
     """Connect a model's inputs to whole arrays, or to the columns of a table."""
+    if not subject.member.rows_interact:
+        run = partial(_run_rows_alone, run)
     arrays = _find_whole_inputs(input_names, subject, rows)
     if arrays is not None:
         return Reference(library, lambda indices: run({name: values[indices] for name, values in arrays.items()}))
@@ -155,6 +157,16 @@ def _build_reference(
         list_traits=partial(list_column_traits, frame),
         unconfirmed=order.unconfirmed,
     )
+
+
+def _run_rows_alone(run: Run, arrays: Mapping[str, Array]) -> Outputs:
+    """Run one row at a time, since the server keeps a row's result independent of its batch."""
+    count = len(next(iter(arrays.values())))
+    try:
+        results = [run({name: values[row : row + 1] for name, values in arrays.items()}) for row in range(count)]
+        return {name: np.concatenate([result[name] for result in results]) for name in results[0]}
+    except Exception:  # the model may accept only the batch size of its trace; otherwise this fails too
+        return run(arrays)
 
 
 def _find_whole_inputs(input_names: Sequence[str], subject: Subject, rows: UserRows) -> dict[str, Array] | None:

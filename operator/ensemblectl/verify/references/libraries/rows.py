@@ -105,7 +105,7 @@ def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
 
 def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     if file.path.is_dir():
-        raise NoReferenceError("folders cannot be read independently of the server; use --expected")
+        raise NoReferenceError("folders cannot be read independently of the server")
     suffixes = [suffix.lower() for suffix in file.path.suffixes]
     while suffixes and suffixes[-1] in _COMPRESSION_SUFFIXES:
         suffixes.pop()

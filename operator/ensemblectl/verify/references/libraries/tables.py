@@ -150,7 +150,7 @@ def _list_tables(subject: Subject, rows: UserRows, model: TableModel, order: Col
     for i in model.text_features:
         if _has_lost_leading_zeros(rows, order.columns[i]):
             frame.isetitem(i, rows.cells[order.columns[i]])
-    frame = _spell_as_in_training(model, frame)
+    frame = _spell_as_in_training(model, frame, rows.cells)
     # A text file cannot say which columns are dates, so the user does.
     frame = parse_dates(frame, find_declared_columns(rows, subject.inputs, ColumnType.DATE, ColumnType.TIMESTAMP))
     declared = find_declared_columns(rows, subject.inputs, ColumnType.CATEGORY)
@@ -169,8 +169,8 @@ def _list_tables(subject: Subject, rows: UserRows, model: TableModel, order: Col
         yield _Table(frame.assign(**{name: rows.cells[name] for name in frame.columns if name in strings}))
 
 
-def _spell_as_in_training(model: TableModel, frame: Frame) -> Frame:
-    """Apply `astype(str)` or `fillna("")` to the hashed columns in which the model knows the resulting texts."""
+def _spell_as_in_training(model: TableModel, frame: Frame, cells: Frame | None) -> Frame:
+    """Give each hashed column the texts that the model knows: a CSV file's `cells`, `astype(str)` or `fillna("")`."""
     texts = {name: frame[name].astype(object).map(str) for name in frame.columns[list(model.text_features)]}
     probe = _Table(frame.assign(**texts))
     frame = frame.copy()
@@ -178,7 +178,12 @@ def _spell_as_in_training(model: TableModel, frame: Frame) -> Frame:
         is_present = frame[name].notna()
         may_be_converted = frame[name].dropna().infer_objects().dtype.kind in "bf"
         commonest = spelled[is_present].value_counts().index[:2]
-        if may_be_converted and any(_is_known_word(model, probe, name, text) for text in commonest):
+        # Beside the version 7.1, pandas reads the version 9 as 9.0.
+        verbatim = spelled if cells is None else cells[name].astype(object)
+        respelled = verbatim[verbatim != spelled].value_counts().index[:_PROBE_ROWS]
+        if may_be_converted and any(_is_known_word(model, probe, name, text) for text in respelled):
+            frame[name] = verbatim
+        elif may_be_converted and any(_is_known_word(model, probe, name, text) for text in commonest):
             frame[name] = spelled.where(is_present)
         for null in ("", "nan"):
             if frame[name].hasnans and _is_known_word(model, probe, name, null):
