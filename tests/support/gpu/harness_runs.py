@@ -45,10 +45,10 @@ class HarnessRun:
     pageable_copies: int
 
 
-def profile_and_serve(ensemble: RealEnsemble, stubs: Mapping[str, str], batch_size: int = BATCH_SIZE) -> HarnessRun:
+def profile_and_serve(ensemble: RealEnsemble, stubs: Mapping[str, str]) -> HarnessRun:
     """Profile an ensemble, serve requests of alternating sizes, and return what the provider has done."""
     folder = ensemble.manifest.parent
-    manifest, digests = _pin_to_gpu(ensemble.manifest, batch_size)
+    manifest, digests = _pin_to_gpu(ensemble)
     variables = {**stubs, LARGE_MODELS: "1", "XDG_CACHE_HOME": str(folder / "cache")}
     run_ensemblectl(folder, "plan", manifest, variables=variables)
     points = {name: _read_profile(folder / "cache", digest) for name, digest in digests.items()}
@@ -75,13 +75,13 @@ def profile_and_serve(ensemble: RealEnsemble, stubs: Mapping[str, str], batch_si
     )
 
 
-def _pin_to_gpu(manifest: Path, batch_size: int) -> tuple[Path, dict[str, str]]:
+def _pin_to_gpu(ensemble: RealEnsemble) -> tuple[Path, dict[str, str]]:
     """Write a copy of a manifest for the GPU, and return it with the digest of each member."""
-    document = yaml.safe_load(manifest.read_text())
+    document = yaml.safe_load(ensemble.manifest.read_text())
     document["spec"]["devices"] = {"kinds": ["GPU"]}
     for member in document["spec"]["members"]:
-        member |= {"batchSizes": [batch_size], "engines": {"pin": list(STREAM_ENGINES)}}
-    copy = manifest.with_name("on-gpu.yaml")
+        member |= {"batchSizes": [BATCH_SIZE], "engines": {"pin": [*ensemble.engines, *STREAM_ENGINES]}}
+    copy = ensemble.manifest.with_name("on-gpu.yaml")
     copy.write_text(json.dumps(document))
     return copy, {member.name: member.digest for member in read_manifest(copy).ensemble.spec.members}
 

@@ -31,6 +31,8 @@ class RealEnsemble:
     manifest: Path
     row: np.ndarray
     """One row of its only input."""
+    engines: Sequence[str] = ()
+    """Engines to pin besides the stream engines, which a GPU would select by timing."""
 
 
 def run_ensemblectl(folder: Path, *arguments: object, variables: Mapping[str, str] | None = None) -> str:
@@ -57,6 +59,8 @@ def _create_classifier(architecture: str) -> Any:
     for module in model.modules():
         if isinstance(module, torch.nn.BatchNorm2d):
             module.momentum = 1.0
+        if isinstance(module, torch.nn.Linear) and not module.weight.any():  # some heads start at zero
+            module.reset_parameters()
     with torch.no_grad():
         model(torch.randn(2, *_IMAGE_SHAPE) + torch.tensor([-0.5, 0.5]).view(2, 1, 1, 1))
     return model.eval()
@@ -90,7 +94,7 @@ def build_classifiers(architectures: Sequence[str], folder: Path) -> RealEnsembl
 def build_distilbert(folder: Path) -> RealEnsemble:
     run_ensemblectl(folder, "export", provide_distilbert(), "--to", "distilbert")
     row = np.array([b"The plot is thin, but the acting carries it."], object)
-    return RealEnsemble(_write_manifest(folder, "distilbert", "--text"), row)
+    return RealEnsemble(_write_manifest(folder, "distilbert", "--text"), row, ["onnx.gpu.attention"])
 
 
 def build_yolo(folder: Path) -> RealEnsemble:
