@@ -55,7 +55,7 @@ def count_imports(*arguments: str) -> Counter[str]:
 
 def test_lightgbm_folds_need_no_scikit_learn() -> None:
     for fold in range(3):
-        lightgbm.LGBMRegressor(**SMALL).fit(ROWS, ROWS.a + fold).booster_.save_model(f"models/{fold}.txt")
+        lightgbm.LGBMRegressor(**SMALL).fit(ROWS, ROWS.a + fold / 10).booster_.save_model(f"models/{fold}.txt")
 
     assert count_imports("init", "models", "--data", "rows.csv", "--strict") == {"lightgbm": 1, "onnxruntime": 1}
 

@@ -81,7 +81,7 @@ def test_bag_is_imported_and_verified_by_the_integration(tmp_path: Path) -> None
     report = json.loads(run("verify", manifest, "--data", "rows.npy", "-o", "json").stdout)
     assert (report["result"], report["transforms"][0]["library"]) == ("match", "LinearBag")
 
-    manifest.write_text(manifest.read_text() + "  combination: {rule: Median}\n")
+    manifest.write_text(manifest.read_text().replace("rule: Mean", "rule: Median"))
     assert run("verify", manifest, "--data", "rows.npy").returncode == 79
 
 
