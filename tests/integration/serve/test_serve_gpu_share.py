@@ -38,9 +38,14 @@ def save_model(folder: Path, model_format: str) -> Path:
     if model_format == "TorchScript":
         torch.jit.trace(AddRow().eval(), torch.zeros(2, 4)).save(str(path))
         return path
-    nodes = [helper.make_node("Gather", ["table", "one"], ["row"]), helper.make_node("Add", ["x", "row"], ["y"])]
+    # The input selects the row, because ONNX Runtime would fold a constant index and drop the table.
+    nodes = [
+        helper.make_node("Cast", ["x"], ["indices"], to=TensorProto.INT64),
+        helper.make_node("GatherElements", ["table", "indices"], ["row"]),
+        helper.make_node("Add", ["x", "row"], ["y"]),
+    ]
     x, y = (helper.make_tensor_value_info(name, TensorProto.FLOAT, ["rows", 4]) for name in "xy")
-    weights = [numpy_helper.from_array(TABLE, "table"), numpy_helper.from_array(np.array(1), "one")]
+    weights = [numpy_helper.from_array(TABLE, "table")]
     graph = helper.make_graph(nodes, "add", [x], [y], weights)
     onnx.save(helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=9), str(path))
     return path
