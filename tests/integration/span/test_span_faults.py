@@ -269,4 +269,4 @@ def test_head_recovers_from_gateway_death(start: Any, configs: Any) -> None:
     assert head.infer(ROWS)[0] == 200
     os.kill(head.pid("gateway"), signal.SIGKILL)
     head.until(lambda: head.get("/v2/health/ready")[0] == 200 and head.infer(ROWS)[0] == 200)
-    head.until(lambda: len(head.processes()) == 6)  # supervisor, gateway, combiner, fork server, cells, remote
+    head.until(lambda: len(head.processes()) == 7)  # supervisor, gateway, combiner, 2 fork servers, cells, remote
