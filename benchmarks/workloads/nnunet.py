@@ -1,8 +1,8 @@
 """Compares a served nnU-Net result folder with `nnUNetv2_predict`, in time and peak memory.
 
 The network is nnU-Net's default for patches of 128 x 128 x 128, with 14 classes and random weights. One pass takes
-about 18 CPU seconds, so the scan has three patches, for five folds without mirroring. `--prepare` only exports and
-profiles the folds, which are cached. Each side runs once, whatever `--rounds` says.
+about 18 CPU seconds, so the scan has three patches, for FOLDS folds (default 2) without mirroring. `--prepare` only
+exports and profiles the folds, which are cached. Each side runs once, whatever `--rounds` says.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from support.nnunet.untrained import DEFAULT_FEATURES, Untrained, create_result_
 from support.nnunet.volumes import decode_volume, draw_scan, encode_volume
 
 SIDE = 128
-MODEL = Untrained((SIDE,) * 3, median_size=(300, 512, 512), classes=14, features=DEFAULT_FEATURES, folds=5)
+FOLDS = int(os.environ.get("FOLDS", "2"))
+MODEL = Untrained((SIDE,) * 3, median_size=(300, 512, 512), classes=14, features=DEFAULT_FEATURES, folds=FOLDS)
 SCAN_SIZE = (2 * SIDE, SIDE, SIDE)
 """Three patches, which overlap by half."""
 SAMPLE_SECONDS = 1.0
