@@ -150,7 +150,9 @@ def test_failure_is_written_to_termination_message(request_for, tmp_path):
 @pytest.mark.extended
 def test_profiled_bytes_cover_weights_and_working_memory(request_for, wide):
     request = request_for((1, 8), classes=WIDE, features=WIDE, m=wide)
-    _, _, one, many = [record for record in lines(run("profile", "/dev/stdin", document=request)) if "digest" in record]
+    records = [record for record in lines(run("profile", "/dev/stdin", document=request)) if "digest" in record]
+    _, _, one, many, with_layers = records
+    assert with_layers["layers"] and with_layers["batchSize"] == 1
     row = 4 * WIDE
     assert one["memoryBytes"] >= 3 * row, "weights, input and output"
     assert many["memoryBytes"] >= 17 * row, "weights, inputs and outputs"
