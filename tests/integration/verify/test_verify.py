@@ -223,7 +223,7 @@ def test_rejected_rows_of_a_remote_model_are_reported_and_the_others_compared(fo
 
 
 def test_strict_init_fails_if_the_server_does_not_start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(manifest):
+    def fail(manifest, sample):
         raise StartupError("the runtime ended")
 
     monkeypatch.setattr("ensemblectl.verify.run.start_server", fail)
