@@ -95,7 +95,7 @@ class StartedCheck(TypedDict):
 
 
 class BuiltinEnsembleRequest(Schema):
-    """Where to write the built-in ensemble, and the frameworks that it gets members of."""
+    """The folder for the built-in ensemble, and the frameworks of its members."""
 
     folder: Path
     frameworks: tuple[str, ...] = Field(min_length=1)

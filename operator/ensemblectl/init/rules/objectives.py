@@ -23,7 +23,7 @@ _OTHER_TARGETS = {
     r"SurvivalAft": "log survival times",
     r"Expectile|reg:expectileerror": "an expectile",
 }
-"""What a regressor predicts instead, by a pattern of its objective."""
+"""The statistic that a regressor predicts, by a pattern of its objective."""
 
 
 def decide_by_objectives(output: MatchedOutput) -> Task | None:

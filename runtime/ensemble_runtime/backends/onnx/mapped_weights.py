@@ -49,7 +49,7 @@ class MappedWeights:
 
     @staticmethod
     def write(path: Path) -> None:
-        """Store a model file in this form, if the engine cache has room."""
+        """Store a model file in this form, if the engine cache has the capacity."""
         artifacts = ArtifactCache(path)
         if artifacts.is_enabled:
             artifacts.write(_ARTIFACT, memoryview(_encode_model(path)))

@@ -107,7 +107,7 @@ class OnnxModel:
         self._given = member, path, inputs, outputs, device
         self._outputs = outputs
         self._run_options: Any = None
-        self._frees_activations = _frees_activations(self._given)
+        self._frees_activations = _has_large_activations(self._given)
         self.session: Any = None
         """The ONNX Runtime session, or its replacement."""
         self._weights = weights or {}
@@ -342,7 +342,7 @@ def _load_session(
     if graphs:  # a graph that cannot be captured raises an error, which autotuning handles
         options.log_severity_level = 4
     is_standby = isinstance(changed, bytes)
-    if is_standby or _frees_activations(given):
+    if is_standby or _has_large_activations(given):
         options.enable_cpu_mem_arena = options.enable_mem_pattern = False
     onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
     failure = f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}"
@@ -361,7 +361,7 @@ def _load_session(
         return retry_with_extensions(options, create)
 
 
-def _frees_activations(given: _LoadArguments) -> bool:
+def _has_large_activations(given: _LoadArguments) -> bool:
     """Return whether a model's activations take gigabytes of host memory, which the other folds need next."""
     _, _, inputs, outputs, device = given
     return device.kind is DeviceKind.CPU and has_large_rows((*inputs, *outputs))

@@ -48,7 +48,7 @@ class _Sizes(NamedTuple):
 
 
 class _FeatureLayout(NamedTuple):
-    """Where the kernel finds the bins of one feature."""
+    """The positions of one feature's bins in the kernel's tables."""
 
     column: int
     bins: int
