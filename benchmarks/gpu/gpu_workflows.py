@@ -53,7 +53,8 @@ class TextClassifier(nn.Module):
         self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 2), nn.Softmax(-1))
 
     def forward(self, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> torch.Tensor:
-        x = self.words(input_ids) + self.places(torch.arange(input_ids.shape[1]))
+        # From a lookup of `arange`, ONNX Runtime would compute a slice's step on the GPU, which the stubs cannot do.
+        x = self.words(input_ids) + self.places.weight[: input_ids.shape[1]]
         mask = attention_mask.float()
         for attention, feed_forward in zip(self.attention, self.feed_forward, strict=True):
             query, key, value = attention(x).chunk(3, -1)
