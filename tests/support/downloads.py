@@ -57,6 +57,8 @@ SLOW: Providers = {
     "gcsfs": third_party.provide_gcsfs,
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
+    "mlflow-server": third_party.provide_mlflow_server,
+    "shap": third_party.provide_shap,
     "xgboost-2": third_party.provide_xgboost_2,
     "azurite": third_party.provide_azurite,
     "gcs": third_party.provide_gcs,

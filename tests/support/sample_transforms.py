@@ -123,6 +123,13 @@ class BatchedRamp(BatchTransform):
         return {"y": -outputs["y"]}
 
 
+class Identity(BatchTransform):
+    """Passes the rows and the outputs on unchanged."""
+
+    def preprocess(self, inputs):
+        return inputs
+
+
 class CountingMerges(BatchTransform):
     """Returns the number of items that it merges at once, beside the first value of each item."""
 

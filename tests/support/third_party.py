@@ -16,6 +16,7 @@ from support.environments import CACHE, provide_environment
 RAY = "ray[data]==2.61.0"
 SPARK = "pyspark==4.3.0"
 MLFLOW = "mlflow==3.18.0"
+SHAP = "shap==0.51.0"
 AZURITE = "azurite@3.35.0"
 PERF_ANALYZER = "perf-analyzer==2.60.0"
 _GRPC_CLIENTS = Path(__file__).parents[1] / "integration" / "gateway" / "clients"
@@ -57,6 +58,16 @@ def provide_mlflow() -> Path:
         subprocess.run([folder / "bin/pip", "install", "-q", MLFLOW, "onnx", "onnxruntime"], check=True)
         (folder / "complete").touch()
     return folder / "bin/python"
+
+
+def provide_mlflow_server() -> Path:
+    """Return the `bin` folder of an environment that has MLflow, and the model libraries of this checkout."""
+    return provide_environment(MLFLOW)
+
+
+def provide_shap() -> Path:
+    """Return a Python that has shap, its plots and this checkout."""
+    return provide_environment(SHAP, "matplotlib") / "python"
 
 
 def provide_azurite() -> Path | None:

@@ -12,8 +12,7 @@ from collections.abc import Sequence
 from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.runtime_config import RuntimeConfig
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import Transformable, derive_request_signature, keeps_outputs
 
 LABEL_PARAMETER = "return_label"
 """The request parameter that adds the labels to a response."""
@@ -25,9 +24,9 @@ _INT64_NAME = re.compile(r"0|-?[1-9][0-9]{0,17}")
 """A class name that INT64 holds without a loss. `007` is text."""
 
 
-def list_labels(config: RuntimeConfig) -> list[TensorSpec]:
+def list_labels(config: Transformable) -> list[TensorSpec]:
     """Return the label of each output that classifies: the manifest's own if it has one, and otherwise a new one."""
-    outputs = config.request_signature.outputs
+    outputs = derive_request_signature(config).outputs
     sources = [spec for spec in outputs if _has_class_probabilities(spec, config)]
     taken_names = {spec.name for spec in outputs}
     labels = []
@@ -39,13 +38,13 @@ def list_labels(config: RuntimeConfig) -> list[TensorSpec]:
     return labels
 
 
-def list_optional_labels(config: RuntimeConfig) -> list[TensorSpec]:
+def list_optional_labels(config: Transformable) -> list[TensorSpec]:
     """Return the labels that are not among the outputs."""
-    taken_names = {spec.name for spec in config.request_signature.outputs}
+    taken_names = {spec.name for spec in derive_request_signature(config).outputs}
     return [label for label in list_labels(config) if label.name not in taken_names]
 
 
-def _has_class_probabilities(spec: TensorSpec, config: RuntimeConfig) -> bool:
+def _has_class_probabilities(spec: TensorSpec, config: Transformable) -> bool:
     combination = config.combination.of(spec)
     if rule_traits(combination.rule).output_shape is not None:  # the rule returns something other than the scores
         return False

@@ -220,6 +220,12 @@ class TensorSpec(Schema):
         min_length=1,
         max_length=65536,
     )
+    positions: tuple[Annotated[int, Field(ge=0, le=65535)], ...] | None = optional(
+        "For one of several inputs, the position of each of its `columns` in a row that is sent as one list. One "
+        "input may omit them, and takes the remaining positions.",
+        min_length=1,
+        max_length=65536,
+    )
     literal_values: dict[str, _Categories] | None = optional(
         "For a BYTES input with `columnTypes`: by column, the words such as None and NA that are values. In a CSV "
         "file, they would otherwise be null.",
@@ -291,6 +297,8 @@ class TensorSpec(Schema):
             self._check_example(example)
         if self.is_unpadded and set(self.column_types or ()) != {ColumnType.TEXT}:
             raise ValueError(f"`columnTypes`: with `maxBytes` above {MAX_PADDED_TEXT_BYTES}, Text needs its own input")
+        if self.positions is not None and len(self.positions) != len(self.columns or (self.name,)):
+            raise ValueError(f"`positions`: got {len(self.positions)}, expected one for each of the `columns`")
         typed_texts = set(self.columns or ()) if self.text and self.column_types else set()
         for name in self.literal_values or ():
             if name not in typed_texts:
@@ -321,6 +329,7 @@ class TensorSpec(Schema):
         fields = {
             "shape": (*self.shape[:-1], len(positions)),
             "columns": columns,
+            "positions": None,
             "literal_values": literal_values or None,
             "column_types": self.column_types and tuple(self.column_types[i] for i in positions),
             "examples": tuple(examples[row * width + i] for row in range(row_count) for i in positions),
@@ -372,6 +381,12 @@ class TensorSpec(Schema):
         if not self.has_probabilities:
             return False
         return self.kind is OutputKind.MULTI_LABEL or not self.shape or self.shape[self.axis_index] == 1
+
+    @property
+    def is_binary(self) -> bool:
+        """Whether a row holds the probability of a positive class, alone or after that of the negative one."""
+        has_two_classes = self.kind is OutputKind.MULTI_CLASS and self.shape == (2,)
+        return self.has_probabilities and len(self.shape) <= 1 and (self.kind is OutputKind.BINARY or has_two_classes)
 
     def handed_over(self, default: Predictions) -> Predictions:
         """Return the form in which members hand over declared probabilities; `default` is the ensemble's form."""

@@ -183,6 +183,8 @@ def _check_fields(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]
 def _check_input_fields(spec: TensorSpec) -> Iterator[tuple[str, str]]:
     if spec.column_types is not None:
         yield "columnTypes", "only inputs have columns; remove it"
+    if spec.positions is not None:
+        yield "positions", "only inputs have this field; remove it"
     if spec.allow_infinity is not None:
         yield "allowInfinity", "only inputs have this field; remove it"
 

@@ -25,6 +25,9 @@ class PredictionLog(Schema):
     )
     sample_ratio: float = Field(0.01, gt=0, le=1, description="The fraction of requests that is logged.")
     include_inputs: bool = Field(False, description="Also log the inputs, which may hold personal data.")
+    id_column: Annotated[str, StringConstraints(min_length=1, max_length=1024)] | None = optional(
+        "The column of a request that holds each row's ID, which is logged as `id`. It need not be an input."
+    )
     flush_seconds: float = Field(60, ge=0.1, le=3600, description="Maximum time between a request and its file.")
     buffer_mib: int = Field(
         32, ge=1, le=1024, description="Memory per gateway for unwritten requests. Further requests are dropped."

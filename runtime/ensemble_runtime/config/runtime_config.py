@@ -19,9 +19,11 @@ from ensemble_runtime.config.base import (
     optional,
 )
 from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.explanation import Explanation, check_explanation
 from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
+from ensemble_runtime.config.records import check_record_settings
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.base import ItemSignature
@@ -170,6 +172,7 @@ class RuntimeConfig(Schema):
         None, ge=1, description="Requests in one gateway's pipeline above which a cascade's `underLoad` applies."
     )
     verification: Verification | None = optional("The samples that every cell must reproduce before it serves.")
+    explanation: Explanation | None = optional("Enables explanations. Only the head has it.")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -209,6 +212,13 @@ class RuntimeConfig(Schema):
             raise ValueError("transforms: only the head has transforms; a shard receives rows")
         for path, message in check_transforms(self):
             raise ValueError(f"{format_path(path)}: {message}")
+        return self
+
+    @model_validator(mode="after")
+    def _check_request_settings(self) -> Self:
+        if self.shard is None:
+            for path, message in (*check_record_settings(self), *check_explanation(self, self.explanation)):
+                raise ValueError(f"{format_path(path)}: {message}")
         return self
 
     def _check_second_device(self, where: str, cell: Cell) -> None:

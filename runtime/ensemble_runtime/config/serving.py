@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.config.base import Hosting, ObjectName, Schema, optional
+from ensemble_runtime.config.base import Choice, Hosting, ObjectName, Schema, optional
 from ensemble_runtime.config.prediction_log import PredictionLog
 
 MAX_GATEWAYS = 16
@@ -17,6 +17,13 @@ MAX_DURATION_MS = 3_600_000
 """The upper bound of all configurable durations but the request timeout."""
 MAX_TIMEOUT_MS = 24 * MAX_DURATION_MS
 """The upper bound of the request timeout. One scan can take hours on a CPU."""
+
+
+class MlflowPredictions(Choice):
+    """What MLflow's route returns for a classifier."""
+
+    LABEL = "Label"
+    PROBABILITY = "Probability"
 
 
 class Quorum(Schema):
@@ -194,6 +201,15 @@ class Serving(Schema):
         None, description="Export a span for each request and member to an OpenTelemetry collector."
     )
     prediction_log: PredictionLog | None = optional("Log a sample of requests, with each member's output, to Parquet.")
+    optional_columns: tuple[Annotated[str, StringConstraints(max_length=1024)], ...] | None = optional(
+        "The columns that a request may omit, which are then null. Any other omitted column is an error.",
+        min_length=1,
+        max_length=4096,
+    )
+    mlflow_predictions: MlflowPredictions | None = optional(
+        "What `/invocations` returns for a classifier: its Label, as MLflow does for scikit-learn's estimators, or the "
+        "Probability of its positive class, as for a binary booster. Default: all outputs."
+    )
 
     def contradictions(self, rule: str, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
         """Yield the path and message of each setting that conflicts with another or the `combined` member count."""

@@ -32,7 +32,15 @@ _IGNORED_SOURCE_FIELDS = {
     "trained_with",
     "require_versions",
 }
-_IGNORED_TENSOR_FIELDS = {"rule", "examples", "public_examples", "max_length", "max_bytes", "allow_infinity"}
+_IGNORED_TENSOR_FIELDS = {
+    "rule",
+    "examples",
+    "public_examples",
+    "positions",
+    "max_length",
+    "max_bytes",
+    "allow_infinity",
+}
 
 
 class VerificationState(StrEnum):

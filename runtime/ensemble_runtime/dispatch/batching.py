@@ -151,6 +151,7 @@ class Batcher:
         self._wake = WorkerNotifier(arena, doorbells).ring
         self._pending: list[RowLease] = []
         self._priority: list[RowLease] = []
+        self._background: list[RowLease] = []
         self._subsets = SubsetRequests(arena)
         self._overtaking = Overtaking()
         self._pipelines: dict[int, VersionedPipeline] = {}
@@ -265,15 +266,25 @@ class Batcher:
         self._set_deadlines(pipeline, slot, options, now)
         if not self._pending and not self._priority and not self._subsets.waiting:
             self._loop.call_soon(self._flush)
-        if options.only is not None:
+        if options.is_background:
+            self._add_background_request(lease, options)
+        elif options.only is not None:
             self._add_subset_request(lease, options)
         else:
             (self._priority if options.priority > 0 else self._pending).append(lease)
 
+    def _add_background_request(self, lease: RowLease, options: RequestOptions) -> None:
+        """Add rows that no member is compared on. They are queued after the other requests of this iteration."""
+        lease.is_background = True
+        if options.only is None:
+            self._background.append(lease)
+        else:
+            self._add_subset_request(lease, options)
+
     def _add_subset_request(self, lease: RowLease, options: RequestOptions) -> None:
         """Add a request for some members. Shadows join it only if it has a combined output to compare them with."""
         if lease.shadows:
-            joining = lease.shadows if options.computed else ()
+            joining = lease.shadows if options.computed and not options.is_background else ()
             lease.shadows = [member for member in joining if not self._is_overloaded(member)]
             self._requests.shadow_remaining[lease.slot] = lease.rows * len(lease.shadows)
         self._subsets.add(lease, options)
@@ -281,7 +292,7 @@ class Batcher:
     def _can_sample(self, options: RequestOptions) -> bool:
         """Return whether the output of every member of a request will be in the arena, for the agreement metrics."""
         has_all_members = options.only is None or bool(options.computed)
-        return has_all_members and (self._all_local or options.individually)
+        return has_all_members and (self._all_local or options.individually) and not options.is_background
 
     def _write_shapes(self, lease: RowLease) -> None:
         """Publish the shapes of a request's inputs, and clear those of the slot's previous outputs."""
@@ -302,7 +313,7 @@ class Batcher:
     def cancel(self, lease: RowLease) -> None:
         """See `port.Pipeline.cancel`."""
         if lease.state == WAITING:
-            for queue in (self._pending, self._priority):
+            for queue in (self._pending, self._priority, self._background):
                 if lease in queue:
                     queue.remove(lease)
                     lease.settled = True
@@ -359,13 +370,15 @@ class Batcher:
             for queue, members, leases, blobs in self._subsets.take():
                 self._sender.send(queue, leases, blobs)
                 self._wake(len(leases), members)
-        if not self._pending and not self._priority:
-            return
-        for queue, leases in ((NORMAL, self._pending), (HIGH, self._priority)):
-            if leases:
-                self._push(queue, leases)
-        self._wake(len(self._pending) + len(self._priority))
-        self._pending, self._priority = [], []
+        if self._pending or self._priority:
+            for queue, leases in ((NORMAL, self._pending), (HIGH, self._priority)):
+                if leases:
+                    self._push(queue, leases)
+            self._wake(len(self._pending) + len(self._priority))
+            self._pending, self._priority = [], []
+        while self._background:
+            self._push(NORMAL, [self._background.pop(0)])  # one at a time, because their versions may differ
+            self._wake(1)
 
     def _push(self, queue: int, leases: list[RowLease]) -> None:
         arena = self._arena
@@ -382,7 +395,8 @@ class Batcher:
             arena.status[:, first:end] = 0
         for member in leases[0].shadows:
             is_alone = arena.geometry.leaders.count(member) == 1  # a leader's queue serves its whole group
-            if is_alone and self._is_overloaded(member) and all(member in lease.shadows for lease in leases):
+            is_skipped = leases[0].is_background or self._is_overloaded(member)
+            if is_alone and is_skipped and all(member in lease.shadows for lease in leases):
                 self._skip_shadow(member, leases)
                 blobs[member] = b""
         self._sender.send(queue, leases, blobs)
@@ -426,7 +440,7 @@ class Batcher:
         outcome = COMPLETE if verdict == DONE else read_outcome(self.at(lease.version).arena, lease, verdict)
         self._end(lease)
         if lease.sampled or lease.shadows:
-            lease.answered = verdict in (DONE, DONE_PARTIAL)
+            lease.answered = verdict in (DONE, DONE_PARTIAL) and not lease.is_background
         if verdict != DONE and not lease.settled:
             # Members that have not started the request can skip it: the response does not wait for them.
             self._requests.flags[lease.slot] |= CANCELLED

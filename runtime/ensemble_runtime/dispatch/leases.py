@@ -175,6 +175,8 @@ class RowLease:
     released: bool = False
     settled: bool = True
     """Whether no cell can write the rows any more."""
+    is_background: bool = False
+    """See `RequestOptions.is_background`."""
     counts_unknown_categories: bool = False
     """Whether the rows are a client's, as opposed to those that an analysis mirrors."""
 

@@ -128,6 +128,8 @@ class RequestOptions:
     """With `only`, for a stack: the other members, whose outputs the lease holds. All are combined, and shadows run."""
     request_id: str | None = None
     """With transforms: the client's ID of the request, for warnings about its items."""
+    is_background: bool = False
+    """Whether the rows are the server's own. Shadow members, statistics and analyses leave them out."""
 
 
 class OverloadedError(Exception):

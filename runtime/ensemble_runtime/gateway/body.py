@@ -15,6 +15,7 @@ from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES, BufferedRequest
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.images import find_image_layout, is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, MAX_METADATA_BYTES, count_commas
+from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.packing import write_packed
 from ensemble_runtime.gateway.protocol.parser import InferRequest, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
@@ -24,6 +25,10 @@ from ensemble_runtime.vision.image_formats import UNKNOWN_FORMAT_HINT
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
+_INLINE_CSV_BYTES = 1024
+"""CSV is parsed in Python, cell by cell."""
+_V2 = BodyFormat.V2
+_CSV = BodyFormat.CSV
 _SNIFFED_BYTES = 64
 _OPENING_BRACE = ord("{")
 _NO_BYTES = memoryview(b"")
@@ -158,7 +163,7 @@ class BodyReader:
 class BodyBuffer:
     """A body that is parsed as a whole: JSON, an image, or raw bytes. It counts against the memory budget."""
 
-    __slots__ = ("_commas", "_data", "_freed_bytes", "_is_v1", "_json_bytes", "_length", "_query", "_service")
+    __slots__ = ("_commas", "_data", "_format", "_freed_bytes", "_json_bytes", "_length", "_query", "_service")
 
     def __init__(
         self,
@@ -166,14 +171,14 @@ class BodyBuffer:
         length: int | None,
         json_bytes: int | None,
         query: Mapping[str, str] | None,
-        is_v1: bool,
+        body_format: BodyFormat,
     ) -> None:
         """See `InferenceCall` for the arguments."""
         self._service = service
         self._length = length
         self._json_bytes = json_bytes
         self._query = query
-        self._is_v1 = is_v1
+        self._format = body_format
         self._data: bytearray | LargeBodyBuffer = bytearray()
         self._commas = 0
         self._freed_bytes = 0
@@ -217,9 +222,11 @@ class BodyBuffer:
             RequestError: The JSON or a query parameter is invalid, or the ensemble cannot take the file.
         """
         is_complete_and_small = self._length == len(start) <= INLINE_BYTES
+        if self._format is _CSV:
+            return None
         if is_complete_and_small and self._json_bytes is None and start[0] == _OPENING_BRACE:
             parser = self._service.parser
-            request = parser.parse_v1(start) if self._is_v1 else parser.parse(start)
+            request = parser.parse(start) if self._format is _V2 else parser.parse_v1(start, self._format)
             if request.binary_bytes:
                 raise _size_mismatch(request, 0)
             return request, b""
@@ -230,16 +237,16 @@ class BodyBuffer:
 
     def has_image(self) -> bool:
         """Return whether the body is an image file."""
-        return self._json_bytes is None and is_image(view_body(self._data))
+        return self._json_bytes is None and self._format is not _CSV and is_image(view_body(self._data))
 
     def is_large(self) -> bool:
         """Return whether parsing the body would block the event loop."""
-        return len(self._data) > INLINE_BYTES
+        return len(self._data) > (_INLINE_CSV_BYTES if self._format is _CSV else INLINE_BYTES)
 
     def has_bulk_json(self) -> bool:
         """Return whether parsing may create so many objects that requests must take turns."""
         json_bytes = len(self._data) if self._json_bytes is None else self._json_bytes
-        return json_bytes > MAX_METADATA_BYTES
+        return json_bytes > MAX_METADATA_BYTES or self._format is _CSV
 
     def parse(self) -> tuple[InferRequest, memoryview]:
         """Return the request and the bytes of its binary tensors. This has no side effects, so a thread may run it.
@@ -248,6 +255,10 @@ class BodyBuffer:
             RequestError: The body is invalid.
         """
         body = view_body(self._data)
+        if self._format is _CSV:
+            return self._service.parser.parse_csv(bytes(body)), _NO_BYTES
+        if self._format is BodyFormat.EXPLAIN:  # it has no files
+            return self._service.parser.parse_v1(body, self._format), _NO_BYTES
         file_request = None if self._service.parse_file is None else self._parse_file(body, len(body))
         if file_request is not None:
             return file_request, body
@@ -256,11 +267,11 @@ class BodyBuffer:
         if self._json_bytes == 0:
             request = self._parse_raw(body)
         elif self.has_image():
-            request = parser.parse_image(body, self._query or {}, is_v1=self._is_v1)
+            request = parser.parse_image(body, self._query or {}, is_v1=self._format is not _V2)
         elif self._is_unknown_file(body):
             raise bad_request(f"the request is not valid JSON, and not a known image; {UNKNOWN_FORMAT_HINT}")
-        elif self._is_v1:
-            request = parser.parse_v1(body)
+        elif self._format is not _V2:
+            request = parser.parse_v1(body, self._format)
         else:
             request = parser.parse(body[:json_end])
         tensors = body[json_end:]
@@ -311,7 +322,7 @@ class BodyBuffer:
         if self._json_bytes == 0:
             return self._service.parser.parse_raw(size)
         if self._json_bytes is None and not self._is_json(start):
-            return parse_file(size, self._query or {}, self._is_v1)
+            return parse_file(size, self._query or {}, self._format is not _V2)
         return None
 
     def _parse_raw(self, body: memoryview) -> InferRequest:

@@ -24,7 +24,9 @@ from ensemble_runtime.gateway.errors import (
     too_many_requests,
     unavailable,
 )
+from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.parser import InferRequest
+from ensemble_runtime.gateway.protocol.row_ids import REQUEST_ID_HEADER
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.gateway.response import Response, ResponseTemplate, error_response
 from ensemble_runtime.gateway.service import InferenceService
@@ -63,6 +65,8 @@ class Phase(Enum):
     """A thread writes inputs into the lease, which must be kept until it finishes."""
     RUNNING = auto()
     """The pipeline has the request."""
+    EXPLAINING = auto()
+    """In place of RUNNING and ENCODING: the explainer has a copy of the records, and the request has no lease."""
     ENCODING = auto()
     """The outcome has arrived, and the response is being encoded from the lease, possibly in a thread."""
     FAILED = auto()
@@ -100,6 +104,8 @@ class InferenceCall:
         "_done",
         "_encoder",
         "_error",
+        "_explanation",
+        "_headers",
         "_lease",
         "_phase",
         "_pipeline",
@@ -118,6 +124,8 @@ class InferenceCall:
     """Held from READING_TENSORS to ENCODING."""
     _submitted: int
     """The time at which RUNNING began."""
+    _explanation: asyncio.Task[Response]
+    """Held in EXPLAINING."""
 
     def __init__(
         self,
@@ -125,9 +133,9 @@ class InferenceCall:
         length: int | None,
         json_bytes: int | None,
         client: ApiClient | None = None,
-        trace_headers: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
         query: Mapping[str, str] | None = None,
-        is_v1: bool = False,
+        body_format: BodyFormat = BodyFormat.V2,
     ) -> None:
         """Start a request.
 
@@ -136,9 +144,9 @@ class InferenceCall:
             length: The size of the body in bytes, if known in advance.
             json_bytes: Inference-Header-Content-Length: None if absent, and -1 if malformed.
             client: The authenticated client, if API keys are configured.
-            trace_headers: The request's trace headers, if it has any.
+            headers: Those of `REQUEST_HEADERS` that the request has, if any.
             query: The URL's query parameters, which only apply to a body that is a file.
-            is_v1: Whether the request uses the V1 protocol.
+            body_format: How the body is read.
         """
         self._service = service
         # These two belong to one version, whereas the service may switch to another.
@@ -150,7 +158,7 @@ class InferenceCall:
             self._buffer = None
         else:
             self._phase = _DETECTING_FORMAT
-            self._buffer = BodyBuffer(service, length, json_bytes, query, is_v1)
+            self._buffer = BodyBuffer(service, length, json_bytes, query, body_format)
         self._request: InferRequest | None = None
         self._template: ResponseTemplate | None = None
         self._error: RequestError | None = None
@@ -158,7 +166,8 @@ class InferenceCall:
         self.on_resume: Callable[[], None] | None = None
         self.request_id: str | None = None
         self._started = perf_counter_ns()
-        self._trace = None if service.tracer is None else service.tracer.begin(trace_headers)
+        self._headers = headers
+        self._trace = None if service.tracer is None else service.tracer.begin(headers)
         self._client = client
         if client is not None:
             client.begin()
@@ -248,6 +257,8 @@ class InferenceCall:
         self._release_body()
         if phase is _READING_TENSORS or phase is _RUNNING:  # in the other phases with a lease, a thread is using it
             self._cancel_lease()
+        elif phase is Phase.EXPLAINING:
+            self._explanation.cancel()
         self._service.counters.record_failure(reason, self._started)
 
     async def wait_for_admission(self) -> bool:
@@ -417,6 +428,7 @@ class InferenceCall:
         else:
             staged.write()
             reader.staged = None
+            request = staged.add_row_ids(request)
         self._submit(request)
 
     def _stage_in_thread(self, request: InferRequest, staged: StagedInputs) -> None:
@@ -433,16 +445,16 @@ class InferenceCall:
         self._reader.staged = None
         executor = self._service.file_executor if is_image else None
         staging = asyncio.get_running_loop().run_in_executor(executor, write)
-        staging.add_done_callback(partial(self._on_staged, request))
+        staging.add_done_callback(partial(self._on_staged, request, staged))
 
-    def _on_staged(self, request: InferRequest, staging: asyncio.Future[None]) -> None:
+    def _on_staged(self, request: InferRequest, staged: StagedInputs, staging: asyncio.Future[None]) -> None:
         if self._phase is _ENDED:
             staging.exception()  # asyncio logs an exception that nobody retrieves
             self._cancel_lease()
             return
         try:
             staging.result()
-            self._submit(request)
+            self._submit(staged.add_row_ids(request))
         except Exception as error:
             self._fail(_to_request_error(error, "write a request's inputs"))
 
@@ -451,6 +463,9 @@ class InferenceCall:
         if self._buffer is not None:
             request = self._request = _drop_values(request)
             self._buffer.release(self)
+        if request.explained is not None:
+            self._explain(request)
+            return
         if service.refresh_version is not None:
             service.refresh_version()
             if self._pipeline is not service.pipeline:
@@ -467,9 +482,9 @@ class InferenceCall:
         on_outcome: Callable[[Outcome], None] = self._on_outcome
         log = service.prediction_log
         if log is not None and log.should_sample():
-            options, on_outcome = log.watch(self._ensure_id(request), self._lease, options, on_outcome)
+            options, on_outcome = log.watch(self._ensure_id(request), request.row_ids, self._lease, options, on_outcome)
         if service.progress is not None:
-            request_id = request.id or self.request_id
+            request_id = request.id or self.request_id or self._get_header_id()
             if request_id:
                 service.progress.add(self._client, request_id, self)
                 options = replace(options, request_id=request_id)
@@ -488,14 +503,49 @@ class InferenceCall:
         return self._request
 
     def _ensure_id(self, request: InferRequest) -> str:
-        """Return the client's request ID, or else generate one, which the response then holds."""
+        """Return the ID in the request's body, or else that of its header or a new one, which the response then holds.
+
+        A proxy may have added the header, so the client need not know its value.
+        """
         given = request.id or self.request_id
         if given:
             return given
-        generated = token_hex(16)
-        self._request = replace(request, id=generated)
+        request_id = self._get_header_id() or token_hex(16)
+        self._request = replace(request, id=request_id)
         self._template = self._template and self._encoder.template(self._request)
-        return generated
+        return request_id
+
+    def _get_header_id(self) -> str | None:
+        return None if self._headers is None else self._headers.get(REQUEST_ID_HEADER)
+
+    # Explanations.
+
+    def _explain(self, request: InferRequest) -> None:
+        service = self._service
+        assert service.explainer is not None  # the parser has checked that
+        if service.refresh_version is not None:
+            service.refresh_version()
+        age = (perf_counter_ns() - self._started) / 1e9
+        seconds = (request.options.timeout or service.receive_seconds) - age
+        self._explanation = service.explainer.start(request, self._lease, seconds)
+        self._phase = Phase.EXPLAINING
+        self._cancel_lease()
+        self._explanation.add_done_callback(partial(self._on_explained, request))
+
+    def _on_explained(self, request: InferRequest, explanation: asyncio.Task[Response]) -> None:
+        del self._explanation
+        if explanation.cancelled():
+            return
+        try:
+            response = explanation.result()
+        except Exception as error:
+            self._fail(_to_request_error(error, "explain a record"))
+            return
+        if self._phase is not _ENDED:
+            self._service.counters.record_explained(request.rows)
+            self._end(response.status)
+            assert self._done is not None
+            self._done(response)
 
     # From the outcome to the response.
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.config.updates import UpdateState
@@ -18,7 +19,7 @@ from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder
 from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, RequestParser
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.staging import StagedInputs, ValueCheck
-from ensemble_runtime.gateway.response import ResponseTemplate
+from ensemble_runtime.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
@@ -37,6 +38,16 @@ _FILE_THREADS = 2
 """The number of images and tables that a gateway decodes at a time, which bounds the memory of decoding."""
 
 logger = logging.getLogger(__name__)
+
+
+class ExplanationService(Protocol):
+    """What requests and updates need from `explain.explainer.Explainer`."""
+
+    def start(self, request: InferRequest, lease: Lease, seconds: float) -> asyncio.Task[Response]:
+        """Copy a request's records from its lease, and explain them within a timeout."""
+
+    def has_earlier_requests(self, current: Pipeline[Any]) -> bool:
+        """Return whether a request will submit further rows to an earlier version."""
 
 
 class InferenceService:
@@ -79,6 +90,7 @@ class InferenceService:
         self.tracer: Tracer | None = None
         """Set if traces are exported or propagated to shards."""
         self.prediction_log: PredictionLogger | None = None
+        self.explainer: ExplanationService | None = None
         self.progress: ProgressTable | None = None
         """Set if the pipeline reports the progress of requests."""
         self.queue = AdmissionQueue()
@@ -93,6 +105,7 @@ class InferenceService:
     def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
         """Send new requests to the pipeline of a version, whose responses name `revision`."""
         self.pipeline = pipeline
+        self.revision = revision
         self.config = config = pipeline.config
         self.receive_seconds = config.serving.timeout_ms / 1e3
         self.parser = RequestParser(config, pipeline.max_rows)
@@ -120,7 +133,7 @@ class InferenceService:
             cached = request, self.encoder.template(request)
             self.log_hint(request)
             # A request with an ID is never repeated.
-            if request.id is None:
+            if request.id is None and not request.row_ids:
                 self._cache.put(json, cached)
         return cached
 

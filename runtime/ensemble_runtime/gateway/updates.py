@@ -110,7 +110,14 @@ class VersionWatcher:
         asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
         self.refresh()
         versions = self._versions
-        if not versions.retired or (self._stage is not None and self._stage.has_earlier_requests()):
+        if not versions.retired or self._has_earlier_requests():
             return
         if self._batcher.drop_versions({version.number for version in versions.retired}):
             self._arena.versions.drained[self._gateway] = versions.sequence
+
+    def _has_earlier_requests(self) -> bool:
+        """Return whether a request may still submit rows to a retired version, although it holds none now."""
+        explainer = self._service.explainer
+        if explainer is not None and explainer.has_earlier_requests(self.pipeline):
+            return True
+        return self._stage is not None and self._stage.has_earlier_requests()

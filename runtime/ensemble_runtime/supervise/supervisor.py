@@ -19,13 +19,16 @@ from pathlib import Path
 
 from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
+from ensemble_runtime.compare.samples import MAX_BYTES
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.transforms.spec import list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
+from ensemble_runtime.explanations.background import read_background
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, STARTING
@@ -91,6 +94,10 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
         models[COMBINATION_MODEL] = fetch(config.combination.model, cache)
     if config.verification is not None and needed:
         models[SAMPLES_KEY] = fetch_samples(config.verification, cache)
+    if config.explanation is not None:
+        models[BACKGROUND_KEY] = fetch(config.explanation.background.source, cache, max_bytes=2 * MAX_BYTES)
+        # A gateway that cannot read it would only be restarted.
+        read_background(models[BACKGROUND_KEY].path, config.request_signature.inputs)
     for key, source in list_transform_files(config.transforms).items():
         models[key] = fetch(source, cache)
     _check_versions(config, models)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
@@ -89,8 +89,10 @@ class TableReader(ABC):
         return False
 
 
-def read_columns(reader: TableReader, selection: Selection) -> dict[str, Array]:
-    """Read all rows of the selected columns into memory.
+def read_columns(
+    reader: TableReader, selection: Selection, on_batch: Callable[[Batch], None] = lambda batch: None
+) -> dict[str, Array]:
+    """Read all rows of the selected columns into memory. `on_batch` receives each batch, with its IDs.
 
     Raises:
         DataError: A row is malformed, or there are no rows.
@@ -99,6 +101,7 @@ def read_columns(reader: TableReader, selection: Selection) -> dict[str, Array]:
     for batch in reader.read(selection):
         if batch.errors:
             raise DataError(f"{reader.source}: {next(iter(batch.errors.values()))}")
+        on_batch(batch)
         batches.append(batch.columns)
     if not batches:
         raise DataError(f"{reader.source}: the table has no rows")

@@ -112,8 +112,17 @@ def spell_value(value: object, column_type: str) -> str:
     """
     if column_type == "Text":
         is_null = not isinstance(value, str | bytes) and _is_null(value)
-        return NULL_TEXT if is_null else _spell_string(value)
+        return NULL_TEXT if is_null else _spell_code(value)
     return "" if value is None or _is_null(value) else _SPELLERS[column_type](value)
+
+
+def spell_id(value: object) -> str | None:
+    """Return an ID as a table of labels would hold it, or None if the value is no ID."""
+    if isinstance(value, str):
+        return value or None
+    if isinstance(value, float) and value.is_integer():  # pandas converts integers with gaps to floats
+        return str(int(value))
+    return str(value) if type(value) is int else None
 
 
 def convert_untyped_texts(name: str, values: Array) -> Array:
@@ -297,6 +306,12 @@ def _spell_string(value: object) -> str:
     return str(value)
 
 
+def _spell_code(value: object) -> str:
+    """Also accept an integer, such as a postal code. A float has several spellings, such as 110 and 110.0."""
+    is_integer = isinstance(value, int | np.integer) and not isinstance(value, bool | np.timedelta64)
+    return str(value) if is_integer else _spell_string(value)
+
+
 def _spell_boolean(value: object) -> str:
     number = _to_number(value)
     text = _spell_string(value).lower() if number is None else str(number)
@@ -369,7 +384,7 @@ _SPELLERS: dict[str, Callable[[object], str]] = {
     "Float": _spell_float,
     "Integer": _spell_integer,
     "Boolean": _spell_boolean,
-    "String": _spell_string,
+    "String": _spell_code,
     "Category": _spell_category,
     "Date": _spell_date,
     "Timestamp": _spell_timestamp,

@@ -40,6 +40,7 @@ from ensemblectl.data.inputs import DataOptions
 from ensemblectl.evaluate.ensemble import EvaluateOptions, evaluate_ensemble
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
+from support.shapley import explain_exactly, write_background
 
 Array = NDArray[Any]
 Features = set[Feature]
@@ -58,6 +59,7 @@ MATRICES = {name: RANDOM.normal(size=(3 * CLASSES, CLASSES)).astype(np.float32) 
 """Each model uses as many rows of its matrix as it has inputs."""
 MATRICES["b"] = MATRICES["a"] + MATRICES["b"] / 4  # they mostly agree, so that rows can exit a cascade
 ROWS = RANDOM.normal(size=(120, COLUMNS)).astype(np.float32)
+BACKGROUND = ROWS[1:21]
 REQUESTS = np.split(ROWS, 40)
 FAILS_B = np.array([[0.75, 1.5, -1, 0.25]], np.float32)
 """Member b returns NaN if an input is 1.5, as in this row with and without the transform."""
@@ -234,6 +236,24 @@ def check_shadow(traffic: Traffic) -> None:
     server.until(lambda: sum(server.metric("ensemble_shadow_rows_total").values()) == len(ROWS))
     agreeing = traffic.expected["s"].argmax(axis=1) == np.concatenate(traffic.responses).argmax(axis=1)
     assert sum(server.metric("ensemble_shadow_agreeing_rows_total").values()) == agreeing.sum()
+    (statistics,) = requests.get(f"http://{server.address()}/v2/models/stats", timeout=60).json()["model_stats"]
+    assert [cell["inference_count"] for cell in statistics["cells"] if cell["name"] == "s@cpu0"] == [len(ROWS)]
+
+
+def check_explanation(traffic: Traffic) -> None:
+    """All members explain a row. The later checks show that no shadow member and no log has seen its rows."""
+    url = f"http://{traffic.server.address()}/v1/models/ensemble:explain"
+    response = requests.post(url, json={"instances": ROWS[:1].tolist()}, timeout=60)
+    assert response.status_code == 200, response.text
+    (explanation,) = response.json()["explanations"]
+    element = int(explanation["class"])
+    exact = explain_exactly(lambda rows: compute_expected(traffic.used, rows)["y"][:, element], ROWS[0], BACKGROUND)
+    assert element == traffic.expected["y"][0].argmax()
+    errors = np.abs(list(explanation["values"].values()) - exact)
+    assert (errors <= np.add(list(explanation["standard_errors"].values()), traffic.tolerance)).all()
+    assert explanation["base_value"] == pytest.approx(
+        traffic.expected["y"][1:21, element].mean(), abs=traffic.tolerance
+    )
 
 
 def check_quorum(traffic: Traffic) -> None:
@@ -265,11 +285,13 @@ def test_features_work_together(serve: Callable[..., Any], tmp_path: Path, name:
     config = build_config(file, used)
     has_lower_precision = not config["members"][2]["precision"].startswith("FP32")
 
+    config["explanation"] = write_background(tmp_path, config["inputs"][:1], x=BACKGROUND)
     server = serve(config)
     responses = [post(server, rows, str(index))[0] for index, rows in enumerate(REQUESTS)]
 
     traffic = Traffic(used, server, responses, compute_expected(used, ROWS), 0.05 if has_lower_precision else 1e-5)
     check_results(traffic)
+    check_explanation(traffic)
     if PARTITION in used:
         assert "member partitioned" in server.log.read_text()
     if SHADOWS in used:

@@ -129,7 +129,9 @@ class CascadePipeline:
     def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         needs_all = options.individually or options.disagreement or options.min_members or options.deadline
-        if needs_all or not options.cascade:
+        if options.is_background:
+            self.pipeline.submit(lease, options, done)
+        elif needs_all or not options.cascade:
             self._submit_to_all(lease, options, done)
         elif self.bypass_until and self.loop.time() < self.bypass_until:
 

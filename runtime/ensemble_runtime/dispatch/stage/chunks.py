@@ -21,9 +21,10 @@ _MAX_INLINE_BYTES = 2**22
 def derive_row_options(chunk: Chunk, now: float, *, overtakes: bool) -> RequestOptions:
     """Return the options of a chunk. Its timeout and its quorum deadline are those of its request."""
     job = chunk.task.job
+    can_overtake = overtakes and not job.options.is_background
     options = replace(
         job.options,
-        priority=job.options.priority or (OVERTAKING_PRIORITY if overtakes else 0),
+        priority=job.options.priority or (OVERTAKING_PRIORITY if can_overtake else 0),
         age=now - job.arrival,
         trace=None if job.has_sent_rows else job.options.trace,  # a trace follows one lease
         outputs=None,

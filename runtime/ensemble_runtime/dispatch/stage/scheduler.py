@@ -361,7 +361,8 @@ class StageScheduler:
         options = derive_row_options(chunk, self._loop.time(), overtakes=self._window.try_overtake(chunk))
         job.has_sent_rows = True
         chunk.state = ChunkState.PREDICTING
-        job.before_submit(chunk.lease)
+        if not options.is_background:
+            job.before_submit(chunk.lease)
         job.pipeline.submit(chunk.lease, options, partial(self._handle_outcome, chunk))
 
     def _handle_outcome(self, chunk: Chunk, outcome: Outcome) -> None:
@@ -374,7 +375,7 @@ class StageScheduler:
             self._end_job(task.job, outcome)
             return
         task.job.record_outcome(outcome)
-        if self._has_categories[0]:
+        if self._has_categories[0] and not task.job.options.is_background:
             record_unknown_categories(chunk, is_batched=self._is_batched)
         if self._keeps_outputs:
             if task.job.lease.on_predicted is not None:

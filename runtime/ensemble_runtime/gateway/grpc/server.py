@@ -41,8 +41,8 @@ from ensemble_runtime.gateway.grpc.messages import (
     parse_message,
 )
 from ensemble_runtime.gateway.grpc.service import DecodedRequest, GrpcService, InferenceError, Method
+from ensemble_runtime.gateway.protocol.row_ids import REQUEST_HEADERS
 from ensemble_runtime.gateway.service import BUDGET_BODIES, InferenceService
-from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
 Context: TypeAlias = Any
 """A `grpc.aio.ServicerContext`; grpcio has no type annotations."""
@@ -325,7 +325,9 @@ class _Router:
                 await self._bursts.join(number)
             request = await self._methods.decode(raw)
             del raw  # a large message must not stay in memory beside its rows
-            response: bytes = (await self._methods.infer(request, client, self._get_trace(context))).SerializeToString()
+            response: bytes = (
+                await self._methods.infer(request, client, self._get_request_headers(context))
+            ).SerializeToString()
         finally:
             if memory.size:
                 memory.release()
@@ -337,7 +339,7 @@ class _Router:
     async def _stream_infer(self, context: Context, client: ApiClient | None) -> None:
         """Run the requests of a stream concurrently, and send their responses in request order."""
         started = monotonic()
-        trace = self._get_trace(context)
+        trace = self._get_request_headers(context)
         stream = _Stream(self._service, lambda request: self._methods.infer_in_stream(request, client, trace))
 
         async def read_one(mark_complete: Callable[[], None] = lambda: None) -> bool:
@@ -436,10 +438,10 @@ class _Router:
             raise
         return None
 
-    def _get_trace(self, context: Context) -> Mapping[str, str] | None:
-        if self._service.tracer is None:
+    def _get_request_headers(self, context: Context) -> Mapping[str, str] | None:
+        if self._service.tracer is None and self._service.prediction_log is None:
             return None
-        return {name: value for name, value in context.invocation_metadata() if name in TRACE_HEADERS}
+        return {name: value for name, value in context.invocation_metadata() if name in REQUEST_HEADERS}
 
 
 class _Stream:

@@ -26,13 +26,16 @@ from ensemble_runtime.gateway.errors import (
 from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
 from ensemble_runtime.gateway.http.headers import (
     defer_continue,
-    extract_trace_headers,
+    extract_request_headers,
     negotiate_encoding,
     parse_length,
     send_continue,
 )
 from ensemble_runtime.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.gateway.protocol import metadata
+from ensemble_runtime.gateway.protocol.explain_request import DISABLED_MESSAGE
+from ensemble_runtime.gateway.protocol.layouts import BodyFormat
+from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_body_format
 from ensemble_runtime.gateway.protocol.openapi import openapi_document
 from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
@@ -43,6 +46,7 @@ from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 _PUBLIC_ROUTES = frozenset(
     (
+        "/ping",
         "/v2/health/live",
         "/v2/health/ready",
         "/v2/models/{model}/ready",
@@ -71,12 +75,14 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         app,
         (_model_paths("/infer"), "POST", endpoints.reject_on_shard if shard else endpoints.infer),
         (tuple(f"{x}:predict" for x in _V1_MODELS), "POST", endpoints.reject_on_shard if shard else endpoints.predict),
+        (tuple(f"{x}:explain" for x in _V1_MODELS), "POST", endpoints.reject_on_shard if shard else endpoints.explain),
+        ((INVOCATIONS_PATH,), "POST", endpoints.reject_on_shard if shard else endpoints.invoke),
         ((SHARD_INFER_PATH,) if shard else (), "POST", endpoints.infer_for_head),
         (("/",), "GET", endpoints.page),
         (("/v2", "/v2/"), "GET", endpoints.server),
         (("/openapi.json",), "GET", endpoints.openapi),
         (("/v2/health/live",), "GET", endpoints.live),
-        (("/v2/health/ready",), "GET", endpoints.ready),
+        (("/v2/health/ready", "/ping"), "GET", endpoints.ready),
         (("/v2/models", "/v1/models"), "GET", endpoints.models),
         (("/v2/models/stats", *_model_paths("/stats")), "GET", endpoints.statistics),
         (_model_paths(""), "GET", endpoints.model_metadata),
@@ -326,7 +332,18 @@ class Endpoints:
     async def predict(self, request: web.Request) -> web.Response:
         """Run inference with the V1 protocol."""
         self._check_model(request)
-        return await self._infer(request, is_v1=True)
+        return await self._infer(request, BodyFormat.V1)
+
+    async def explain(self, request: web.Request) -> web.Response:
+        """Explain the results for some records."""
+        self._check_model(request)
+        if self._service.explainer is None:
+            raise not_found(DISABLED_MESSAGE)
+        return await self._infer(request, BodyFormat.EXPLAIN)
+
+    async def invoke(self, request: web.Request) -> web.Response:
+        """Run inference with MLflow's scoring protocol."""
+        return await self._infer(request, choose_body_format(request.headers.get("Content-Type", "")))
 
     async def infer_for_head(self, request: web.Request) -> web.Response:
         """Run inference on a shard for its head, which authenticates with the ensemble's token."""
@@ -340,15 +357,15 @@ class Endpoints:
         message = f"this is a shard of '{self._service.config.name}'; send requests to its head"
         raise RequestError(403, message)
 
-    async def _infer(self, request: web.Request, *, is_v1: bool = False) -> web.Response:
+    async def _infer(self, request: web.Request, body_format: BodyFormat = BodyFormat.V2) -> web.Response:
         service = self._service
         length = request.content_length if BodyDecompressor.for_request(request) is None else None
         if length is not None and length > service.max_body:
             raise payload_too_large(service.max_body)
         json_bytes = request.headers.getall("Inference-Header-Content-Length", ())
-        size = parse_length(",".join(json_bytes).strip()) if json_bytes and not is_v1 else None
-        trace_headers = extract_trace_headers(request.headers)
-        call = InferenceCall(service, length, size, request.get(CLIENT), trace_headers, request.query, is_v1)
+        size = parse_length(",".join(json_bytes).strip()) if json_bytes and body_format is BodyFormat.V2 else None
+        headers = extract_request_headers(request.headers)
+        call = InferenceCall(service, length, size, request.get(CLIENT), headers, request.query, body_format)
         try:
             result = await self._run(call, request)
         finally:

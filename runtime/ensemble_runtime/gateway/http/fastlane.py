@@ -1,9 +1,9 @@
 """The fast lane: a minimal HTTP/1.1 server that reads inference requests from the socket straight into the arena.
 
-It serves POST .../infer and ...:predict with a Content-Length within the limit and without Transfer-Encoding,
-Content-Encoding or Expect. On any other request, the connection and the bytes read so far move to aiohttp, which
-returns the connection with a later request that suits the fast lane. Each connection handles one request at a time,
-so responses to pipelined requests stay in order.
+It serves POST .../infer, ...:predict and /invocations with a Content-Length within the limit and without
+Transfer-Encoding, Content-Encoding or Expect. On any other request, the connection and the bytes read so far move to
+aiohttp, which returns the connection with a later request that suits the fast lane. Each connection handles one request
+at a time, so responses to pipelined requests stay in order.
 """
 
 from __future__ import annotations
@@ -373,7 +373,13 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._headers = headers
         self._remaining = headers.length
         self._call = InferenceCall(
-            lane.service, headers.length, headers.json_bytes, headers.client, headers.trace, None, headers.is_v1
+            lane.service,
+            headers.length,
+            headers.json_bytes,
+            headers.client,
+            headers.identifiers,
+            None,
+            headers.body_format,
         )
         self._state = _BODY
         self._since = lane.tick

@@ -13,8 +13,10 @@ from multidict import CIMultiDictProxy
 
 from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.gateway.errors import RequestError, bad_request
+from ensemble_runtime.gateway.protocol.layouts import BodyFormat
+from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_body_format
 from ensemble_runtime.gateway.protocol.parser import ParseCache
-from ensemble_runtime.util.trace_context import TRACE_HEADERS
+from ensemble_runtime.gateway.protocol.row_ids import REQUEST_HEADERS
 
 _HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
 """A Host value: a name or address with an optional port, or empty (RFC 9110, 7.2)."""
@@ -23,9 +25,10 @@ _VERSIONS = (HttpVersion10, HttpVersion11)
 _CONTINUE = "100-continue"
 MAX_HEADER_BYTES = 16_384
 """The largest header block that the fast lane buffers, and the largest single header that aiohttp accepts."""
-_TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
-"""Matches a trace header. Folded headers do not match and are left to the parser."""
-REQUEST_LINE_PREFIX = b"POST /v"
+_REQUEST_NAMES = "|".join(REQUEST_HEADERS).encode()
+_REQUEST_LINE = re.compile(rb"\r\n(" + _REQUEST_NAMES + rb"):([ -~\t\x80-\xff]*)(?=\r\n[^ \t])", re.IGNORECASE)
+"""Matches one of `REQUEST_HEADERS`. Folded headers do not match and are left to the parser."""
+REQUEST_LINE_PREFIX = b"POST /"
 _ENCODINGS = ("gzip", "deflate")
 _FALLBACK_HEADERS = frozenset(b"transfer-encoding content-encoding expect upgrade trailer te origin".split())
 
@@ -90,9 +93,9 @@ class RequestHeaders:
     """The negotiated response encoding."""
     client: ApiClient | None = None
     """The authenticated client, if API keys are configured."""
-    trace: Mapping[str, str] | None = None
-    """The W3C Trace Context headers."""
-    is_v1: bool = False
+    identifiers: Mapping[str, str] | None = None
+    """Those of `REQUEST_HEADERS` that it has: the request's ID and W3C Trace Context."""
+    body_format: BodyFormat = BodyFormat.V2
 
 
 class HeaderParser:
@@ -124,9 +127,9 @@ class HeaderParser:
         """Parse a header block including its empty line. Return None if aiohttp must serve the request."""
         if len(raw) > MAX_HEADER_BYTES:
             return None
-        # Trace headers differ in every request, so the cache key excludes them.
-        if traced := _TRACE_LINE.findall(raw):
-            rest = _TRACE_LINE.sub(b"", raw)
+        # Some headers differ in every request, so the cache key excludes them.
+        if identifiers := _REQUEST_LINE.findall(raw):
+            rest = _REQUEST_LINE.sub(b"", raw)
             headers = self.get_cached(rest) or self._parse_uncached(rest)
             return headers and RequestHeaders(
                 headers.length,
@@ -134,8 +137,8 @@ class HeaderParser:
                 headers.keep_alive,
                 headers.encoding,
                 headers.client,
-                _merge_headers(traced),
-                headers.is_v1,
+                _merge_headers(identifiers),
+                headers.body_format,
             )
         return self._parse_uncached(raw)
 
@@ -165,14 +168,14 @@ class HeaderParser:
         client = None
         if self._clients is not None and (client := self._clients.find(fields.get_single(b"authorization"))) is None:
             return None
-        is_v1 = fields.url.startswith(b"/v1/")
+        body_format = fields.get_body_format()
         headers = RequestHeaders(
             length=int(length),
-            json_bytes=None if is_v1 else fields.get_json_bytes(),
+            json_bytes=fields.get_json_bytes() if body_format is BodyFormat.V2 else None,
             keep_alive=parser.should_keep_alive(),
             encoding=negotiate_encoding(b",".join(fields.values.get(b"accept-encoding", ())).decode("latin-1")),
             client=client,
-            is_v1=is_v1,
+            body_format=body_format,
         )
         self._cache.put(raw, headers)
         return headers
@@ -214,6 +217,11 @@ class _HeaderCollector:
     def on_message_complete(self) -> None:
         self.body = True
 
+    def get_body_format(self) -> BodyFormat:
+        if self.url == INVOCATIONS_PATH.encode():
+            return choose_body_format((self.get_single(b"content-type") or b"").decode("latin-1"))
+        return BodyFormat.V1 if self.url.startswith(b"/v1/") else BodyFormat.V2
+
     def get_json_bytes(self) -> int | None:
         value = self.get_single(b"inference-header-content-length")
         return None if value is None else parse_length(value.decode("latin-1"))
@@ -224,9 +232,9 @@ class _HeaderCollector:
         return values[0].strip() if len(values) == 1 else b"repeated"
 
 
-def extract_trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
-    """Return the trace headers of a request that aiohttp has parsed, or None."""
-    found = [(name, value) for name in TRACE_HEADERS for value in headers.getall(name, ())]
+def extract_request_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
+    """Return those of `REQUEST_HEADERS` that a request in the aiohttp lane has, or None."""
+    found = [(name, value) for name in REQUEST_HEADERS for value in headers.getall(name, ())]
     return (
         _merge_headers([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
     )
@@ -236,7 +244,7 @@ def _merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
     """Map lower-case names to values, joining repeated headers with commas."""
     values: dict[str, str] = {}
     for raw, value in found:
-        name, text = raw.decode("ascii").lower(), value.decode("latin-1").strip()
+        name, text = raw.decode("ascii").lower(), value.decode(errors="replace").strip()
         values[name] = f"{values[name]},{text}" if name in values else text
     return values
 

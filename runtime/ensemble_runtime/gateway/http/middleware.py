@@ -22,13 +22,14 @@ CLIENT = web.RequestKey("client", ApiClient)
 """The request key under which the authenticated client is stored."""
 
 _REQUEST_HEADERS = (
-    "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length, traceparent, tracestate"
+    "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length, traceparent, tracestate, "
+    "X-Request-Id"
 )
 _RESPONSE_HEADERS = f"Inference-Header-Content-Length, {PARAMETERS_HEADER}, Retry-After"
 _PREFLIGHT_MAX_AGE_SECONDS = 600
 _SIMPLE_CONTENT_TYPES = ("", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data")
 """A browser sends these content types to any origin without a CORS preflight."""
-_INFERENCE_SUFFIXES = ("/infer", ":predict")
+_INFERENCE_SUFFIXES = ("/infer", ":predict", ":explain", "/invocations")
 
 logger = logging.getLogger(__name__)
 

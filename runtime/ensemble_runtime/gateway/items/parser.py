@@ -60,7 +60,8 @@ class ItemParser(RequestParser):
         self._file_outputs = frozenset(spec.name for spec in signature.outputs if spec.is_file)
         self._can_return_members = can_return_members(config)
         self._value_inputs = [index for index, spec in enumerate(signature.inputs) if not spec.media_types]
-        self._value_decoder = FieldDecoder([signature.inputs[index] for index in self._value_inputs], max_rows)
+        value_specs = [signature.inputs[index] for index in self._value_inputs]
+        self._value_decoder = FieldDecoder(value_specs, max_rows, self._optional_columns, self._id_column)
         self.accepts_files = bool(self._file_inputs)
 
     def parse_file(self, size: int, query: Mapping[str, str], is_v1: bool) -> InferRequest:
@@ -179,6 +180,7 @@ class ItemParser(RequestParser):
         }
         request = FileRequest(rows, ((),) * len(self._specs), tuple(files.items()))
         request.file_bytes = {index: content.nbytes for index, content in files.items()}
+        request.row_ids = self.decoder.read_row_ids(fields, rows)
         if not self._value_inputs:
             return request
 

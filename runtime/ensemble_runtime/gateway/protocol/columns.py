@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Any
 
@@ -18,7 +18,7 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor, flatten, has_datatype, list_elements
 from ensemble_runtime.gateway.protocol.packing import STRUCT_CODES
-from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
+from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, parse_number_text, to_wire_format
 from ensemble_runtime.util.wire_elements import (
     decode_texts,
     decode_texts_into,
@@ -31,6 +31,24 @@ DISCARDED = -1
 """The buffer index of binary columns that no input reads."""
 
 
+@dataclass(frozen=True, slots=True)
+class Gaps:
+    """The instances of a request, of which some lack a key."""
+
+    key: str
+    """The key of the request that holds them."""
+    instances: Sequence[Mapping[str, Any]]
+
+    def describe(self, name: str) -> str:
+        """Return the error message for a required column."""
+        row = next(row for row, instance in enumerate(self.instances) if name not in instance)
+        return f"{self.key}[{row}]: missing column '{name[:80]}'; use null for a missing value"
+
+    def fill(self, name: str) -> list[Any]:
+        """Return the values of a column, with None for the omitted ones."""
+        return [instance.get(name) for instance in self.instances]
+
+
 @dataclass(slots=True)
 class Field:
     """A column or a whole input, as the client sent it.
@@ -40,7 +58,7 @@ class Field:
         datatype: The declared datatype, or None for JSON numbers without one.
         data: The parsed JSON values. Unused for a binary tensor.
         size: The size of a binary tensor in bytes, or None for JSON.
-        problem: The error message if an input reads this field, such as for a key that some V1 instances lack.
+        gaps: Set for a key that some V1 instances lack. `data` then has only the values of the others.
         has_json_elements: Whether each element is a JSON document. MLServer sends a column with nulls or dates so.
     """
 
@@ -48,7 +66,7 @@ class Field:
     datatype: Datatype | None
     data: object = None
     size: int | None = None
-    problem: str | None = None
+    gaps: Gaps | None = None
     has_json_elements: bool = False
 
     @property
@@ -160,6 +178,8 @@ def _read_field(
     name: str, field: Field, spec: TensorSpec, start: int, buffer: int
 ) -> tuple[Datatype, NDArray[Any] | int]:
     """Decode a JSON field, or check the size of a binary one. Return the `datatype` and `source` of its part."""
+    if not spec.text and field.size is None and not field.has_json_elements:
+        field = _parse_number_texts(field)
     is_same_kind = spec.text == (field.datatype is Datatype.BYTES)
     if field.has_json_elements and not spec.column_types:
         raise bad_request(f"inputs: column '{name}' mixes types; convert it to a single type")
@@ -183,6 +203,15 @@ def _read_field(
         raise bad_request(f"inputs: '{name}': {error}") from None
     elements = convert_values(spec, values.reshape(field.shape[0], -1), start)
     return Datatype.FP32 if spec.datatype is Datatype.BF16 else spec.datatype, to_wire_format(elements)
+
+
+def _parse_number_texts(field: Field) -> Field:
+    """Return a JSON column with numbers in place of the strings that spell them."""
+    if not isinstance(field.data, list) or field.width != 1 or str not in map(type, field.data):
+        return field
+    values = [parse_number_text(value) for value in field.data]
+    datatype = Datatype.BYTES if str in map(type, values) else None
+    return replace(field, datatype=datatype, data=values)
 
 
 def _check_binary_size(name: str, size: int, count: int, datatype: Datatype, spec: TensorSpec) -> None:

@@ -7,17 +7,21 @@ Binary fields, which have not arrived yet, and values that the packers decline b
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from math import prod
 from typing import Any
 
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.records import list_record_keys
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.columns import DISCARDED, Field, InputPart, read_part
 from ensemble_runtime.gateway.protocol.matching import FieldMatch, FieldMatcher
 from ensemble_runtime.gateway.protocol.packing import NumberPacker, PackedInput, TextPacker
+from ensemble_runtime.gateway.protocol.row_ids import RowIds, describe_id_part, read_id_field, spell_ids
+from ensemble_runtime.gateway.protocol.v1 import describe_field
+from ensemble_runtime.tables.columns import find_columns
 
 _MAX_UNPACKED_VALUES = 32
 """A longer binary field is cast faster by NumPy than through Python objects."""
@@ -34,17 +38,28 @@ class DecodedFields:
     parts: tuple[InputPart, ...] = ()
     binary: tuple[tuple[int, int], ...] = ()
     """The staging buffer and size of each binary field, in the order in which they follow the JSON."""
+    row_ids: RowIds = ()
+    id_part: InputPart | None = None
+    """The ID column, if it is binary and has not arrived yet."""
 
 
 class FieldDecoder:
     """Decodes the fields of requests for one signature. Threads may share it."""
 
-    def __init__(self, specs: Sequence[TensorSpec], max_rows: int) -> None:
+    def __init__(
+        self,
+        specs: Sequence[TensorSpec],
+        max_rows: int,
+        optional_columns: Collection[str] = (),
+        id_column: str | None = None,
+    ) -> None:
         self._specs = specs
+        self._keys = frozenset(key for spec in specs for key in list_record_keys(spec))
+        self._optional_columns = [name for name in optional_columns if name in self._keys]
         self._max_rows = max_rows
         self._shapes = tuple(spec.shape for spec in specs)
         self._is_typed = all(spec.column_types for spec in specs)
-        self._matcher = FieldMatcher(specs)
+        self._matcher = FieldMatcher(specs, id_column)
         self._packers = [TextPacker(spec) if spec.text else NumberPacker(spec) for spec in specs]
 
     def decode_records(self, records: Any) -> DecodedFields | None:
@@ -67,7 +82,12 @@ class FieldDecoder:
         if not self._is_typed and len(records) > 1 and bool in map(type, chain.from_iterable(inputs)):
             return None
         packed = self._pack(inputs)
-        return None if packed is None else DecodedFields(len(records), self._shapes, match.hint, packed)
+        if packed is None:
+            return None
+        decoded = DecodedFields(len(records), self._shapes, match.hint, packed)
+        if match.id_name is not None:
+            decoded.row_ids = spell_ids([record.get(match.id_name) for record in records])
+        return decoded
 
     def decode(self, fields: Mapping[str, Field], *, packs: bool = True) -> DecodedFields:
         """Decode JSON fields, and check the sizes of binary ones. Without `packs`, the result always has `parts`.
@@ -75,22 +95,60 @@ class FieldDecoder:
         Raises:
             RequestError: 400 if columns are missing, or if a field has the wrong shape or values.
         """
+        if self._optional_columns:
+            fields = self._fill_optional_columns(fields)
         match = self._matcher.match(fields)
         used = {name: fields[name] for name in chain.from_iterable(match.names)}
         rows = _count_rows(used, self._max_rows)
         shapes = tuple([_resolve_shape(spec, match.names[index], fields) for index, spec in enumerate(self._specs)])
+        decoded = DecodedFields(rows, shapes, match.hint)
+        if match.id_name is not None:
+            decoded.row_ids = self.read_row_ids(fields, rows)
         sizes = {name: field.size for name, field in fields.items() if field.size}
         packed = None if sizes or not packs else self._pack_fields(match, fields)
         if packed is not None:
-            return DecodedFields(rows, shapes, match.hint, packed)
+            decoded.packed = packed
+            return decoded
 
         buffers = {name: len(self._specs) + position for position, name in enumerate(used)}
         parts = []
         for index, spec in enumerate(self._specs):
             for position, name in enumerate(match.names[index]):
                 parts.append(read_part(name, fields[name], spec, index, position, buffers[name]))
-        binary = tuple((buffers.get(name, DISCARDED), size) for name, size in sizes.items())
-        return DecodedFields(rows, shapes, match.hint, parts=tuple(parts), binary=binary)
+        decoded.parts = tuple(parts)
+        if match.id_name in sizes:
+            buffer = buffers.setdefault(match.id_name, len(self._specs) + len(buffers))
+            decoded.id_part = describe_id_part(match.id_name, fields[match.id_name], buffer)
+        decoded.binary = tuple((buffers.get(name, DISCARDED), size) for name, size in sizes.items())
+        return decoded
+
+    def read_row_ids(self, fields: Mapping[str, Field], rows: int) -> RowIds:
+        """Return the values of the ID column, if the request has it in its JSON.
+
+        Raises:
+            RequestError: 400 unless it has one value for each row.
+        """
+        name = self._matcher.find_id_name(fields)
+        return () if name is None else read_id_field(name, fields[name], rows)
+
+    def _fill_optional_columns(self, fields: Mapping[str, Field]) -> Mapping[str, Field]:
+        """Return the fields with null wherever an optional column is omitted."""
+        spellings = {name: name for name in fields if name in self._keys}
+        unknown = [name for name in fields if name not in self._keys]
+        if unknown:
+            spellings |= find_columns([key for key in self._keys if key not in spellings], unknown)
+        if not spellings:  # the request has whole inputs, or columns that are taken by position
+            return fields
+        some_column = fields[next(iter(spellings.values()))]
+        rows = len(some_column.gaps.instances) if some_column.gaps else some_column.shape[0]
+        filled = dict(fields)
+        for column in self._optional_columns:
+            name = spellings.get(column)
+            if name is None:
+                filled[column] = Field((rows,), None, [None] * min(rows, self._max_rows))
+            elif (gaps := fields[name].gaps) is not None:
+                filled[name] = describe_field(gaps.fill(name))
+        return filled
 
     def pack_parts(
         self, parts: Sequence[InputPart], rows: int, buffers: Mapping[int, bytearray]
@@ -131,9 +189,9 @@ def _interleave(columns: Sequence[Sequence[Any]]) -> Sequence[Any]:
 
 def _count_rows(fields: Mapping[str, Field], max_rows: int) -> int:
     """Return the number of rows, after checking that the fields are complete and agree on it."""
-    for field in fields.values():
-        if field.problem:
-            raise bad_request(field.problem)
+    for name, field in fields.items():
+        if field.gaps is not None:
+            raise bad_request(field.gaps.describe(name))
     first = next(iter(fields))
     rows = fields[first].shape[0]
     if not 1 <= rows <= max_rows:

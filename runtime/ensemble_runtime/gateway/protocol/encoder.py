@@ -161,14 +161,16 @@ class ResponseEncoder:
 
     def encode_plain(self, request: InferRequest, lease: Lease) -> Response | None:
         """Return the response to a complete V1 request for one small numeric output. Any other needs `encode`."""
-        if request.v1_key is None or request.id or request.hint or request.rows > self._max_inline_rows:
+        if request.v1_key is None or request.hint or request.rows > self._max_inline_rows:
             return None
         if self._plain_output is None or len(request.outputs) != 1 or request.outputs[0].name != self._plain_output:
             return None
-        rows = np.ascontiguousarray(lease.output(0), self._types[0])
-        values = orjson.dumps(rows, option=orjson.OPT_SERIALIZE_NUMPY)
+        rows = lease.output(0)[:, -1] if request.outputs[0].is_flattened else lease.output(0)
+        values = orjson.dumps(np.ascontiguousarray(rows, self._types[0]), option=orjson.OPT_SERIALIZE_NUMPY)
         if values.find(b"null") >= 0:  # NaN is an error
             return None
+        if request.id:
+            values += b',"id":%b' % orjson.dumps(request.id)
         return json_response(b'{"%b":%b%b' % (request.v1_key.encode(), values, self._plain_suffix))
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
@@ -199,6 +201,8 @@ class ResponseEncoder:
 
     def _read_v1_output(self, choice: RequestedOutput, lease: Lease) -> v1.Rows:
         values = self._read_output(choice, lease)
+        if choice.is_flattened:
+            values = values[:, -1]
         is_bf16 = self._is_bf16[choice.index] and choice.signal is None and choice.label is None
         return round_to_bf16(values) if is_bf16 else values
 

@@ -32,11 +32,13 @@ class FieldMatch:
         names: The fields of each input, in its order.
         getters: For each input, a function that returns the values of those names from a mapping.
         hint: Reports to the client that fields are taken by position.
+        id_name: The field that holds the ID of each row, if there is one.
     """
 
     names: tuple[Sequence[str], ...]
     getters: tuple[Callable[[Mapping[str, Any]], tuple[Any, ...]], ...]
     hint: str | None
+    id_name: str | None
 
 
 class FieldMatcher:
@@ -46,8 +48,11 @@ class FieldMatcher:
     the fields' order and kinds, which are then its key.
     """
 
-    def __init__(self, specs: Sequence[TensorSpec]) -> None:
+    def __init__(self, specs: Sequence[TensorSpec], id_column: str | None = None) -> None:
         self._specs = specs
+        self._id_columns = [] if id_column is None else [id_column]
+        input_names = [name for spec in specs for name in (spec.name, *(spec.columns or ()))]
+        self._is_id_an_input = bool(find_columns(self._id_columns, input_names))
         self._matches: dict[Hashable, FieldMatch] = {}
         self.get_cached = self._matches.get
         column_bytes = sum(_estimate_bytes(spec.columns or (spec.name,)) for spec in specs)
@@ -79,8 +84,15 @@ class FieldMatcher:
             self._matches[names if is_by_name else kinds] = match
         return match
 
+    def find_id_name(self, names: Collection[str]) -> str | None:
+        """Return the spelling of the ID column among the names of a request, if it has one."""
+        return next(iter(find_columns(self._id_columns, names).values()), None)
+
     def _select_fields(self, fields: Mapping[str, Field]) -> FieldMatch:
         specs = self._specs
+        id_name = self.find_id_name(fields)
+        if id_name is not None and not self._is_id_an_input:  # it must not be taken by position
+            fields = {name: field for name, field in fields.items() if name != id_name}
         hints: list[str] = []
         if len(specs) == 1 and fields.keys() == {specs[0].name}:
             selected = {specs[0].name: [specs[0].name]}
@@ -91,7 +103,7 @@ class FieldMatcher:
             except DataError as error:
                 raise bad_request(f"inputs: {error.message.removeprefix('data: ')}"[:1000]) from None
         names = tuple(selected[spec.name] for spec in specs)
-        return FieldMatch(names, tuple(map(_make_getter, names)), "; ".join(hints)[:1000] or None)
+        return FieldMatch(names, tuple(map(_make_getter, names)), "; ".join(hints)[:1000] or None, id_name)
 
 
 def _is_named(spec: TensorSpec, names: Collection[str]) -> bool:

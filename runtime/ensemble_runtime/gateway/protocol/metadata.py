@@ -11,6 +11,7 @@ import orjson
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.config.example_requests import list_configuration_examples
+from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.spec import can_return_members
@@ -68,6 +69,8 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     signature = config.request_signature
     parameters |= _list_tensor_parameters(signature, config)
     parameters |= _list_transform_parameters(config)
+    if config.explanation is not None:
+        parameters["explanation.columns"] = orjson.dumps(list_explained_columns(signature.inputs)).decode()
     if compared_output(config.outputs) is None:
         parameters["disagreement"] = "false"
     if config.predicted_rows_per_second is not None:  # lets benchmarks compare against the plan

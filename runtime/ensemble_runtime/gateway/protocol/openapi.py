@@ -17,6 +17,7 @@ from ensemble_runtime.config.example_requests import (
 from ensemble_runtime.config.labels import LABEL_PARAMETER, list_labels, list_optional_labels
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import can_return_members
+from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH
 from ensemble_runtime.gateway.protocol.v1 import BASE64_KEY
 
 Document = dict[str, Any]
@@ -31,6 +32,7 @@ _GET_ENDPOINTS: dict[str, tuple[str, str]] = {
     "/v2/models/{model}/stats": ("Ensemble", "the statistics in Triton's format"),
     "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
     "/v2/ensemble/load": ("Ensemble", "the request counters for autoscaling"),
+    "/ping": ("MLflow", "readiness"),
     "/v1/models": ("V1", "the ensemble's name"),
     "/v1/models/{model}": ("V1", "the ensemble's readiness"),
 }
@@ -60,6 +62,10 @@ def openapi_document(config: RuntimeConfig) -> Document:
     predict = _operation("V1", "Runs inference.") | {"requestBody": _describe_v1_body(config)}
     predict["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/V1Response"})
     paths[f"/v1/models/{config.name}:predict"] = {"post": predict}
+    paths[INVOCATIONS_PATH] = {"post": _describe_mlflow_operation(config)}
+    if config.explanation is not None:
+        explain = _operation("V1", "Returns the Shapley values of each record's result.")
+        paths[f"/v1/models/{config.name}:explain"] = {"post": explain | {"requestBody": _describe_v1_body(config)}}
     document: Document = {
         "openapi": "3.1.0",
         "info": {"title": config.name, "version": config.version, "summary": f"ensemblectl {version('ensemblectl')}"},
@@ -79,6 +85,13 @@ def _operation(tag: str, summary: str) -> Document:
         "summary": summary,
         "responses": {"200": _response_object("Success.", {}), "default": error},
     }
+
+
+def _describe_mlflow_operation(config: RuntimeConfig) -> Document:
+    body = _describe_v1_body(config)
+    body["content"]["text/csv"] = {}
+    summary = "Runs inference. `dataframe_records`, `dataframe_split` or `inputs` may replace `instances`."
+    return _operation("MLflow", summary) | {"requestBody": body}
 
 
 def _describe_progress_operation() -> Document:
@@ -147,7 +160,8 @@ def _describe_record(config: RuntimeConfig) -> Document:
             continue
         for name, column_type in zip(spec.columns or (), list_column_types(spec), strict=True):
             properties[name] = _describe_column(column_type, spec)
-    return {"type": "object", "required": list(properties), "properties": properties}
+    required = [name for name in properties if name not in (config.serving.optional_columns or ())]
+    return {"type": "object", "required": required, "properties": properties}
 
 
 def _describe_column(column_type: ColumnType, spec: TensorSpec) -> Document:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.dispatch.port import Lease
-from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck
+from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, parse_number_text
 from ensemble_runtime.tables.column_values import spell_value
 
 INLINE_COPY_BYTES = 1 << 22
@@ -86,13 +86,22 @@ class NumberPacker:
         numbers = [nan if value is None else value for value in values]
         try:
             packed = self._compile(len(numbers))(*numbers)
-        except (struct.error, OverflowError):
+        except struct.error:
+            return self._pack_texts(values)
+        except OverflowError:
             return None
         if hypot(*numbers) == inf:  # unlike a sum, the norm of an infinity and a NaN is infinite
             return None
         if self._screen is not None and not self._screen.is_valid(memoryview(packed)):
             return None
         return packed
+
+    def _pack_texts(self, values: Sequence[Any]) -> bytes | None:
+        """Pack values of which some are numbers in strings, as forms and shell scripts send them."""
+        if len(values) > MAX_INLINE_PARSED_TEXTS or str not in map(type, values):
+            return None
+        numbers = [parse_number_text(value) for value in values]
+        return None if str in map(type, numbers) else self.pack(numbers)
 
 
 class TextPacker:

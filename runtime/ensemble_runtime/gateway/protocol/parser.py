@@ -2,8 +2,8 @@
 
 Implements the Open Inference Protocol v2 with Triton's binary tensor data extension and its parameters `priority` and
 `timeout` (microseconds). This server adds the parameters `min_members`, `deadline` (milliseconds), `return_members`,
-`return_label`, `disagreement`, `classes` and `cascade`, and the outputs `<output>@<member>`, `label` and
-`disagreement.<signal>`. Tables, images and V1 requests are converted to the same `InferRequest`.
+`return_label`, `disagreement`, `classes`, `cascade`, `row_ids` and `explain`, and the outputs `<output>@<member>`,
+`label` and `disagreement.<signal>`. Tables, images, V1 and MLflow requests are converted to the same `InferRequest`.
 """
 
 from __future__ import annotations
@@ -24,12 +24,20 @@ from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.labels import LABEL_PARAMETER, list_labels, list_optional_labels
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.columns import Field, InputPart
+from ensemble_runtime.gateway.protocol.csv_body import CsvBodyReader
 from ensemble_runtime.gateway.protocol.decoder import DecodedFields, FieldDecoder
+from ensemble_runtime.gateway.protocol.explain_request import (
+    DISABLED_MESSAGE,
+    EXPLAIN_PARAMETER,
+    TARGET_PARAMETERS,
+    ExplainedOutput,
+    read_explained_output,
+)
 from ensemble_runtime.gateway.protocol.images import PIXELS_PER_MIB, EncodedImage, read_image_header
 from ensemble_runtime.gateway.protocol.json_tensors import (
     MAX_ARRAYS,
@@ -39,9 +47,13 @@ from ensemble_runtime.gateway.protocol.json_tensors import (
     load_json,
 )
 from ensemble_runtime.gateway.protocol.labels import OptionalLabel
+from ensemble_runtime.gateway.protocol.layouts import BodyFormat, LayoutReader
+from ensemble_runtime.gateway.protocol.mlflow import list_flattened_outputs, name_mlflow_output
 from ensemble_runtime.gateway.protocol.packing import PackedInput
+from ensemble_runtime.gateway.protocol.row_ids import ROW_IDS_PARAMETER, RowIds, parse_row_ids
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
+from ensemble_runtime.tables.column_values import spell_id
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 V = TypeVar("V")
@@ -58,8 +70,10 @@ REQUEST_PARAMETERS = frozenset(
         "priority",
         LABEL_PARAMETER,
         "return_members",
+        ROW_IDS_PARAMETER,
         "timeout",
     }
+    | {EXPLAIN_PARAMETER, *TARGET_PARAMETERS}
     | {"sequence_end", "sequence_id", "sequence_start"}  # Triton's parameters, which are ignored
 )
 _OUTPUT_PARAMETERS = frozenset(
@@ -68,6 +82,7 @@ _OUTPUT_PARAMETERS = frozenset(
 _DATATYPES = dict(Datatype.__members__)
 _HOUR_US = 3_600_000_000
 _DEFAULT_OPTIONS = RequestOptions()
+_V1 = BodyFormat.V1
 
 
 class ParseCache(Generic[V]):
@@ -141,6 +156,8 @@ class RequestedOutput:
     """The class count of Triton's classification extension, or 0 to return the tensor itself."""
     label: OptionalLabel | None = None
     """Set if the tensor is not the output at `index`, but the label that is derived from it."""
+    is_flattened: bool = False
+    """Whether a V1 response has only the last value of each row."""
 
 
 @dataclass(slots=True)
@@ -178,6 +195,11 @@ class InferRequest:
     """The key of the tensors in the response to a V1 request."""
     packed: Sequence[PackedInput] = ()
     """All inputs, if they are decoded and checked already."""
+    row_ids: RowIds = ()
+    id_part: InputPart | None = None
+    """The binary column that holds `row_ids`, until it has arrived."""
+    explained: ExplainedOutput | None = None
+    """Set if the response has explanations in place of the outputs."""
 
 
 class RequestParser:
@@ -216,7 +238,13 @@ class RequestParser:
         self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in self._specs)
         self._max_pixels = config.serving.max_body_mib * PIXELS_PER_MIB
         self._column_count = sum(len(spec.columns or ()) for spec in self._specs)
-        self.decoder = FieldDecoder(self._specs, max_rows)
+        log = config.serving.prediction_log
+        self._id_column = None if log is None else log.id_column
+        self._optional_columns = config.serving.optional_columns or ()
+        self.decoder = FieldDecoder(self._specs, max_rows, self._optional_columns, self._id_column)
+        self._layouts = LayoutReader(self._specs, max_rows)
+        self._csv_reader = CsvBodyReader(self._specs, max_rows, self._optional_columns, self._id_column)
+        self._config = config
 
     def check_commas(self, found: int) -> None:
         """Reject a partly received JSON body that already has more commas than any valid request."""
@@ -241,22 +269,75 @@ class RequestParser:
             request = self._map_fields(self._read_columns(document["inputs"]))
         return self._add_parameters(request, document)
 
-    def parse_v1(self, raw: bytes | memoryview) -> InferRequest:
-        """Parse a request of the V1 protocol. It may have the same `parameters` as a V2 request.
+    def parse_v1(self, raw: bytes | memoryview, body_format: BodyFormat = _V1) -> InferRequest:
+        """Parse the JSON of a V1 or an MLflow request. It may have the same `id` and `parameters` as a V2 request.
 
         Raises:
             RequestError: 400 with the field, the expected value and the remedy.
         """
         document = self._read_document(raw, None)
+        key, rows = self._layouts.find_rows(document)
         # `decode_records` would hold the GIL while it collects the keys of a large request.
-        needs_fields = "inputs" in document or len(raw) > MAX_METADATA_BYTES
-        decoded = None if needs_fields else self.decoder.decode_records(document.get("instances"))
+        decoded = None if len(raw) > MAX_METADATA_BYTES else self.decoder.decode_records(rows)
         if decoded is None:
-            request = self._map_fields(v1.read_fields(document, self._specs, self._max_rows))
+            rows = self._layouts.to_records(key, rows)
+            request = self._map_fields(v1.read_fields(key, rows, self._specs, self._max_rows))
         else:
             request = _build_request(decoded)
-        key = "predictions" if "instances" in document else "outputs"
-        return self._complete_v1(request, document.get("parameters"), key)
+
+        if body_format is _V1:
+            is_columnar = key == "inputs" and not v1.has_records(document[key])
+            response_key = "outputs" if is_columnar else "predictions"
+            request = self._complete_v1(request, document.get("parameters"), response_key)
+        elif body_format is BodyFormat.EXPLAIN:
+            target = {name: document[name] for name in TARGET_PARAMETERS if name in document}
+            parameters = target | _get_parameters(document, "parameters") | {EXPLAIN_PARAMETER: True}
+            request = self._complete_v1(request, parameters, "explanations")
+        else:
+            request = self._complete_mlflow(request, document.get("params") or document.get("parameters"))
+        if "id" in document:
+            request.id = spell_id(document["id"])
+        return request
+
+    def parse_csv(self, body: bytes) -> InferRequest:
+        """Parse a table that was sent to MLflow's route. Call this in a thread, unless it is tiny.
+
+        Raises:
+            RequestError: 400 with the line or the column, and the remedy.
+        """
+        guesses: list[str] = []
+        request = self._map_fields(self._csv_reader.read_fields(body, guesses.append))
+        request.hint = "; ".join(guesses)[:1000] or request.hint
+        return self._complete_mlflow(request, None)
+
+    def _complete_mlflow(self, request: InferRequest, parameters: object) -> InferRequest:
+        if parameters is None:
+            request.outputs, request.options = self._mlflow_choices
+        else:
+            request = self._add_parameters(request, {"parameters": parameters, "outputs": self._mlflow_outputs})
+            request.outputs = self._flatten_outputs(request.outputs)
+        request.v1_key = "predictions"
+        return request
+
+    @cached_property
+    def _mlflow_outputs(self) -> list[dict[str, str]]:
+        name = name_mlflow_output(self._config)
+        return [] if name is None else [{"name": name}]
+
+    @cached_property
+    def _mlflow_choices(self) -> tuple[tuple[RequestedOutput, ...], RequestOptions]:
+        outputs, options = self._parse_choices({"outputs": self._mlflow_outputs}, {})
+        return self._flatten_outputs(outputs), options
+
+    @cached_property
+    def _flattened_outputs(self) -> frozenset[str]:
+        return list_flattened_outputs(self._config)
+
+    def _flatten_outputs(self, outputs: Iterable[RequestedOutput]) -> tuple[RequestedOutput, ...]:
+        return tuple(
+            replace(choice, binary=False, is_flattened=choice.name.partition("@")[0] in self._flattened_outputs)
+            for choice in outputs
+        )
 
     def _read_document(self, raw: bytes | bytearray | memoryview, max_arrays: int | None) -> dict[str, Any]:
         return _require_object(read_json(raw, max_arrays, has_files=self.accepts_files), "the request")
@@ -301,10 +382,20 @@ class RequestParser:
             request.outputs, request.options = self._default_choices
             return request
         request.outputs, request.options = self._parse_choices(document, parameters)
-        hint = suggest_parameters(parameters, document.get("outputs") or ())
-        if hint is not None:
-            request.hint = hint if request.hint is None else f"{request.hint}; {hint}"
+        hints = [request.hint, suggest_parameters(parameters, document.get("outputs") or ())]
+        if ROW_IDS_PARAMETER in parameters:
+            request.row_ids = parse_row_ids(parameters[ROW_IDS_PARAMETER], request.rows)
+        if parameters.get(EXPLAIN_PARAMETER) is True:
+            if self._config.explanation is None:  # like any parameter that the server does not know
+                hints.append(DISABLED_MESSAGE)
+            else:
+                request.explained = read_explained_output(parameters, self._signature_outputs)
+        request.hint = "; ".join(filter(None, hints)) or None
         return request
+
+    @cached_property
+    def _signature_outputs(self) -> Sequence[ItemSpec]:
+        return self._config.request_signature.outputs
 
     @cached_property
     def _default_choices(self) -> tuple[tuple[RequestedOutput, ...], RequestOptions]:
@@ -592,7 +683,9 @@ def _build_request(decoded: DecodedFields) -> InferRequest:
     request.hint = decoded.hint
     request.packed = decoded.packed
     request.parts = decoded.parts
+    request.row_ids = decoded.row_ids
     if decoded.binary:
+        request.id_part = decoded.id_part
         request.encoded_sizes = decoded.binary
         request.binary = tuple(buffer for buffer, _ in decoded.binary)
         request.binary_bytes = sum(size for _, size in decoded.binary)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Container, Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 
 import numpy as np
@@ -26,6 +27,7 @@ from ensemble_runtime.gateway.protocol.packing import (
     write_packed,
 )
 from ensemble_runtime.gateway.protocol.parser import InferRequest
+from ensemble_runtime.gateway.protocol.row_ids import RowIds, read_id_part
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, convert_values
 from ensemble_runtime.util.wire_elements import decode_texts, decode_texts_into, from_bf16, validate_texts
@@ -111,6 +113,7 @@ class StagedInputs:
         self._decoder = decoder
         self._specs, self._request, self._lease, self._regions = specs, request, lease, regions
         self._value_check = value_check
+        self._row_ids: RowIds = ()
         sizes = request.encoded_sizes
         self._encoded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in sizes if index != DISCARDED}
         self._discarded = [size for index, size in reversed(sizes) if index == DISCARDED] if request.parts else []
@@ -148,6 +151,12 @@ class StagedInputs:
             self._write_tensors()
         else:
             write_packed(packed, self._lease)
+        if self._request.id_part is not None:
+            self._row_ids = read_id_part(self._request.id_part, self._request.rows, self._encoded)
+
+    def add_row_ids(self, request: InferRequest) -> InferRequest:
+        """Return the request with the IDs that `write` has read from a binary column. Calls share cached requests."""
+        return replace(request, row_ids=self._row_ids) if self._row_ids else request
 
     def _write_tensors(self) -> None:
         for index, array in self._request.arrays:

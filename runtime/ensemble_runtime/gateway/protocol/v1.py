@@ -16,10 +16,12 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config.records import has_scalar_keys, list_record_keys
 from ensemble_runtime.gateway.errors import bad_request
-from ensemble_runtime.gateway.protocol.columns import Field
+from ensemble_runtime.gateway.protocol.columns import Field, Gaps
 from ensemble_runtime.gateway.protocol.json_tensors import DeferredArray
 from ensemble_runtime.gateway.response import CHUNK_ELEMENTS
+from ensemble_runtime.tables.columns import format_names
 
 BASE64_KEY = "b64"
 """The key of an object that stands for binary data."""
@@ -40,52 +42,56 @@ Rows = NDArray[Any] | list[NDArray[Any]] | list[Serialized]
 """The rows of an output: a tensor, or a list if they differ in shape."""
 
 
-def read_fields(document: Mapping[str, Any], specs: Sequence[TensorSpec], max_rows: int) -> dict[str, Field]:
-    """Return the tensors of a request by name.
+def read_fields(key: str, value: object, specs: Sequence[TensorSpec], max_rows: int) -> dict[str, Field]:
+    """Return the tensors of a request by name, given the key that holds its rows and that key's value.
 
     Raises:
         RequestError: 400 if the request is in neither format.
     """
-    if ("instances" in document) == ("inputs" in document):
-        raise bad_request('instances: expected {"instances": [ROW, ...]}, or else {"inputs": {NAME: TENSOR, ...}}')
-    key = "instances" if "instances" in document else "inputs"
-    value = document[key]
     if isinstance(value, dict) and key == "inputs":
-        return {name: _describe_field(data) for name, data in value.items()}
+        return {name: describe_field(data) for name, data in value.items()}
     if not isinstance(value, (list, DeferredArray)) or value == []:
         raise bad_request(f"{key}: expected an array with at least one row")
     if isinstance(value, list) and isinstance(value[0], dict):
-        if key == "inputs":
+        if key == "inputs" and value[0].keys() >= {"name", "shape", "datatype"}:
             raise bad_request("inputs: got objects; send V2 tensors to /v2/models/NAME/infer, or rows as `instances`")
-        return _transpose_instances(value, max_rows)
+        return _transpose_instances(key, value, max_rows)
     if len(specs) > 1:
-        raise bad_request(f"{key}: expected objects with the keys {', '.join(spec.name for spec in specs)}")
-    return {specs[0].name: _describe_field(value)}
+        keys = format_names(name for spec in specs for name in list_record_keys(spec))
+        remedy = "; a row can be a list if the inputs have `positions`" if all(map(has_scalar_keys, specs)) else ""
+        raise bad_request(f"{key}: expected objects with the keys {keys}{remedy}")
+    return {specs[0].name: describe_field(value)}
 
 
-def _transpose_instances(instances: list[Any], max_rows: int) -> dict[str, Field]:
-    """Collect each key's values. A key that some instances lack is an error only if an input reads it."""
+def has_records(rows: object) -> bool:
+    """Return whether rows are objects, or arrays of objects. Only KServe's clients send those as `inputs`."""
+    if not isinstance(rows, list) or not rows:
+        return False
+    first = rows[0][0] if isinstance(rows[0], list) and rows[0] else rows[0]
+    return isinstance(first, dict) and BASE64_KEY not in first
+
+
+def _transpose_instances(key: str, instances: list[Any], max_rows: int) -> dict[str, Field]:
+    """Collect each key's values. A key that some instances lack is an error only if an input requires it."""
     if len(instances) > max_rows:
-        raise bad_request(f"instances: got {len(instances)} rows, expected at most {max_rows}; send several requests")
+        raise bad_request(f"{key}: got {len(instances)} rows, expected at most {max_rows}; send several requests")
     columns: dict[str, list[Any]] = {}
     for row, instance in enumerate(instances):
         if not isinstance(instance, dict):
-            raise bad_request(f"instances[{row}]: expected an object, like the first instance")
+            raise bad_request(f"{key}[{row}]: expected an object, like the first instance")
         for name, value in instance.items():
             columns.setdefault(name, []).append(value)
         if len(columns) > _MAX_KEYS:
-            raise bad_request(f"instances: got more than {_MAX_KEYS} distinct keys, expected the same ones in each row")
+            raise bad_request(f"{key}: got more than {_MAX_KEYS} distinct keys, expected the same ones in each row")
     fields = {}
     for name, values in columns.items():
-        problem = None
+        fields[name] = describe_field(values)
         if len(values) < len(instances):
-            row = next(row for row, instance in enumerate(instances) if name not in instance)
-            problem = f"instances[{row}]: missing column '{name[:80]}'; use null for a missing value"
-        fields[name] = _describe_field(values, problem)
+            fields[name].gaps = Gaps(key, instances)
     return fields
 
 
-def _describe_field(data: object, problem: str | None = None) -> Field:
+def describe_field(data: object) -> Field:
     """Infer a tensor's shape and type from its first elements. Decoding checks the others."""
     shape, first = [], data
     while isinstance(first, list):
@@ -98,7 +104,7 @@ def _describe_field(data: object, problem: str | None = None) -> Field:
         inner, first = first.inspect()
         shape += inner
     datatype = Datatype.BYTES if isinstance(first, str) else Datatype.BOOL if isinstance(first, bool) else None
-    return Field(tuple(shape or (1,)), datatype, data if shape else [data], problem=problem)
+    return Field(tuple(shape or (1,)), datatype, data if shape else [data])
 
 
 def encode_predictions(key: str, outputs: Mapping[str, Rows], extra: Mapping[str, Any]) -> list[bytes]:

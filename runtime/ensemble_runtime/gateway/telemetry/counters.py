@@ -41,8 +41,9 @@ _REJECTIONS = {
 _LOG_RESULTS = ("buffered", "written", "storage_full", "write_failed", "gateway_died", "buffer_full")
 """The states of a sampled request. Each buffered request later reaches one of the next four."""
 _LOGGED = {result: max(_REJECTIONS.values()) + 1 + index for index, result in enumerate(_LOG_RESULTS)}
+_EXPLAINED = max(_LOGGED.values()) + 1
 _MISSING = REQUEST_WORDS
-assert max(_LOGGED.values()) < _MISSING
+assert _EXPLAINED < _MISSING
 
 
 class RequestCounters:
@@ -66,6 +67,10 @@ class RequestCounters:
         own[_ENCODE] += now - finished
         own[_BUCKETS + bisect_left(_BOUNDS_NS, now - started)] += 1
         own[_LAST] = now
+
+    def record_explained(self, records: int) -> None:
+        """Count explained records. Their requests stay out of the latency histogram, which alerts and scaling read."""
+        self._own[_EXPLAINED] += records
 
     def record_partial(self) -> None:
         """Count a successful response that lacks some members."""
@@ -110,6 +115,11 @@ class RequestCounters:
     def succeeded(self) -> int:
         """The number of successful requests."""
         return sum(self.buckets)
+
+    @property
+    def explained(self) -> int:
+        """The number of explained records."""
+        return self._total(_EXPLAINED)
 
     @property
     def partial(self) -> int:

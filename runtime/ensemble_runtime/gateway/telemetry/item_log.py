@@ -36,6 +36,7 @@ from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.gateway.protocol.row_ids import RowIds
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.prediction_log import (
     OBJECT_BYTES,
@@ -151,7 +152,7 @@ class ItemLogger(PredictionLogger):
         return columns
 
     def watch(
-        self, request_id: str, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
+        self, request_id: str, row_ids: RowIds, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
     ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
         """See `PredictionLogger.watch`. If a transform merges the outputs, the request runs as any other."""
         version = self._get_version()
@@ -163,6 +164,7 @@ class ItemLogger(PredictionLogger):
         def on_outcome(outcome: Outcome) -> None:
             if outcome.answered:
                 request = Sample(request_id, time.time_ns() // 1000, version, tuple(outcome.missing), lease.rows, [])
+                request.row_ids = row_ids
                 self._add_to_backlog(request, lease, row_outputs)
             done(outcome)
 
@@ -212,7 +214,8 @@ class ItemLogger(PredictionLogger):
             views = self._fill_columns(self._results, lease.results[first_item].outputs)
             views += self._fill_columns(self._inputs, inputs)
             copied = row_cells.get(first_item, [])
-            sample = replace(request, rows=rows, tensors=copied + views, first_row=first_item)
+            row_ids = request.row_ids[first_item : first_item + rows]
+            sample = replace(request, rows=rows, tensors=copied + views, first_row=first_item, row_ids=row_ids)
             size += sample.size
             if size > self._capacity:
                 return [], 0

@@ -40,7 +40,9 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.gateway.protocol.row_ids import RowIds
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.gateway.telemetry.named_columns import add_named_columns
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.upload import to_location
 from ensemble_runtime.tables.column_values import NULL_TEXT
@@ -71,12 +73,14 @@ class Sample:
     tensors: Cells
     first_row: int = 0
     """The index of its first row in the request."""
+    row_ids: RowIds = ()
+    """The IDs of its own rows, if the client has sent any."""
 
     @property
     def size(self) -> int:
         """The memory that it needs in the buffer, in bytes."""
         repeated = self.rows * (len(self.id) + OBJECT_BYTES)  # every row of the file repeats the request's fields
-        return measure_cells(self.tensors) + repeated
+        return measure_cells(self.tensors) + repeated + sum(map(sys.getsizeof, self.row_ids))
 
 
 def measure_cells(cells: Cells) -> int:
@@ -147,7 +151,7 @@ class PredictionLogger:
         return 0 if ratio == 1 else int(min(self._random.expovariate(-math.log1p(-ratio)), 2.0**62))
 
     def watch(
-        self, request_id: str, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
+        self, request_id: str, row_ids: RowIds, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
     ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
         """Return the options and the callback with which to submit a sampled request.
 
@@ -156,17 +160,21 @@ class PredictionLogger:
 
         def on_outcome(outcome: Outcome) -> None:
             if outcome.answered:
-                lease.on_free = partial(self._record, request_id, time.time_ns() // 1000, tuple(outcome.missing))
+                lease.on_free = partial(
+                    self._record, request_id, row_ids, time.time_ns() // 1000, tuple(outcome.missing)
+                )
             done(outcome)
 
         return replace(options, individually=True), on_outcome
 
-    def _record(self, request_id: str, time_us: int, missing: tuple[str, ...], lease: RowLease) -> None:
+    def _record(
+        self, request_id: str, row_ids: RowIds, time_us: int, missing: tuple[str, ...], lease: RowLease
+    ) -> None:
         assert lease.version is not None
         views = view_outputs(self._config, lease)
         for i, spec in enumerate(self._config.inputs if self._settings.include_inputs else ()):
             views.append(np.ndarray((lease.rows, *lease.shapes[i]), spec.numpy, lease.input(i)))
-        sample = Sample(request_id, time_us, lease.version, missing, lease.rows, views)
+        sample = Sample(request_id, time_us, lease.version, missing, lease.rows, views, row_ids=row_ids)
         size = sample.size
         if not self._has_capacity(size):
             self._count("buffer_full", 1)
@@ -237,9 +245,13 @@ class PredictionLogger:
         def repeat(values: list[Any], datatype: pa.DataType) -> pa.Array:
             return pa.array(values, datatype).take(owners)
 
+        request_ids = repeat([sample.id for sample in samples], pa.string())
+        positions = np.arange(len(owners)) - (rows.cumsum() - rows - first_rows)[owners]
+        ids, row_numbers = _identify_rows(samples, request_ids, positions)
         columns = {
-            "id": repeat([sample.id for sample in samples], pa.string()),
-            "row": pa.array(np.arange(len(owners)) - (rows.cumsum() - rows - first_rows)[owners], pa.int32()),
+            "id": ids,
+            "row": row_numbers,
+            "request_id": request_ids,
             "time": repeat([sample.time_us for sample in samples], pa.timestamp("us", "UTC")),
             "ensemble": pa.repeat(self._config.name, len(owners)),
             "revision": repeat([sample.version.id for sample in samples], pa.string()),
@@ -248,12 +260,24 @@ class PredictionLogger:
         for c, (name, spec) in enumerate(self._columns):
             tensors = [sample.tensors[c] for sample in samples]
             is_present = np.array([tensor is not None for tensor in tensors])[owners]
-            positions = pa.array(is_present.cumsum() - 1, mask=~is_present)
-            columns[name] = _to_arrow([x for x in tensors if x is not None], spec).take(positions)
+            indices = pa.array(is_present.cumsum() - 1, mask=~is_present)
+            columns[name] = _to_arrow([x for x in tensors if x is not None], spec).take(indices)
         for m, member in enumerate(self._config.members):
             digests = [sample.version.config.members[m].model.sha256 for sample in samples]
             columns[format_digest_column(member.name)] = repeat(digests, pa.string())
+        if self._settings.include_inputs:
+            add_named_columns(columns, self._config.request_signature.inputs)
         return pa.table(columns)
+
+
+def _identify_rows(samples: Sequence[Sample], request_ids: pa.Array, positions: NDArray[Any]) -> tuple[Any, Any]:
+    """Return the columns `id` and `row`, by which labels are joined. A row with an ID of its own is that ID's row 0."""
+    if not any(sample.row_ids for sample in samples):
+        return request_ids, pa.array(positions, pa.int32())
+    row_ids = [row_id for sample in samples for row_id in sample.row_ids or (None,) * sample.rows]
+    ids = [row_id or request_id for row_id, request_id in zip(row_ids, request_ids.to_pylist(), strict=True)]
+    has_own_id = [row_id is not None for row_id in row_ids]
+    return pa.array(ids, pa.string()), pa.array(np.where(has_own_id, 0, positions), pa.int32())
 
 
 def _count_requests(samples: Sequence[Sample]) -> int:

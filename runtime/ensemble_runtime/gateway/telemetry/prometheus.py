@@ -88,6 +88,8 @@ class EnsembleCollector(Collector):
             yield from _collect_clients(self._clients)
         if self._pipeline.config.serving.prediction_log is not None:
             yield from self._prediction_log()
+        if self._pipeline.config.explanation is not None:
+            yield self._model_counter("ensemble_explanations", "Explained records.", self._counters.explained)
         text = "Timed waits that expired with work queued and no wake-up sent; should stay 0."
         yield _counter("ensemble_lost_wakeups", text, health.lost_wakeups)
 

@@ -1,0 +1,1 @@
+"""Estimates the Shapley values of an ensemble's result. `gateway.explain` runs the rows that this needs."""
