@@ -28,11 +28,13 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.config.base import Choice, optional
+from ensemble_runtime.config.explanation import Explanation, check_explanation
 from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import Engines, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble
+from ensemble_runtime.config.records import check_record_settings
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (
@@ -202,6 +204,9 @@ class EnsembleSpec(Schema):
     verification: Verification | None = optional(
         "Sample rows with each member's outputs, which every replica must reproduce before it serves."
     )
+    explanation: Explanation | None = optional(
+        "Enables the route `:explain`, which returns Shapley values of the result for the columns of a record."
+    )
     disable_engines: bool | None = optional(
         "Serve and profile every member with its reference model alone: without CUDA streams and graphs, other GPU or "
         "CPU engines, fusion and partitions. It overrides the members' settings, and needs their `model.sha256`."
@@ -313,6 +318,7 @@ class EnsembleSpec(Schema):
         )
         refuse(check_transforms(self))  # it relies on valid outputs
         refuse(self._check_transform_rule())
+        refuse([*check_record_settings(self), *check_explanation(self, self.explanation)])
         return self
 
     @model_validator(mode="after")

@@ -20,6 +20,7 @@ from ensemble_operator.api.pasted_text import find_pasting_faults
 from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.config import ModelSource, Serving
+from ensemble_runtime.config.explanation import BackgroundFile, Explanation
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec
 from ensemble_runtime.config.verification import Verification
@@ -158,6 +159,9 @@ def _resolve_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -> Ense
     resolved = {"members": members, "combination": combination, "serving": serving}
     if spec.verification is not None:
         resolved["verification"] = _resolve_uri(spec.verification, folder, ("spec", "verification"), faults)
+    if spec.explanation is not None:
+        background = _resolve_uri(spec.explanation.background, folder, ("spec", "explanation", "background"), faults)
+        resolved["explanation"] = Explanation(background=background)
     if spec.transforms is not None:
         resolved["transforms"] = tuple(
             _resolve_transform_files(transform, folder, ("spec", "transforms", i), faults)
@@ -184,7 +188,7 @@ def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
     return serving.model_copy(update={"tls": tls, "api_keys": keys})
 
 
-_Located = TypeVar("_Located", ModelSource, PredictionLog, TransformFile, Verification)
+_Located = TypeVar("_Located", BackgroundFile, ModelSource, PredictionLog, TransformFile, Verification)
 
 
 def _resolve_uri(source: _Located, folder: str, path: Path, faults: list[Fault]) -> _Located:

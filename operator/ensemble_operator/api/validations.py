@@ -20,6 +20,7 @@ from ensemble_operator.api.profile import ModelProfileSpec
 from ensemble_operator.api.rollout import Rollout
 from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec, features
+from ensemble_runtime.config.explanation import BackgroundFile
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import builtin_rules
 from ensemble_runtime.config.transforms.spec import TransformFile
@@ -213,6 +214,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
     ),
     TransformFile: _LOCATION_RULES,
     Verification: _LOCATION_RULES,
+    BackgroundFile: _LOCATION_RULES,
     Combination: (
         Validation(
             f"!has(self.rule) || !(self.rule in {_WITH_MODEL}) || has(self.model)",

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import Member, ModelSource
+from ensemble_runtime.config.explanation import BackgroundFile, Explanation
 from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec, list_transform_files
 from ensemble_runtime.config.verification import Verification
 
@@ -48,6 +49,19 @@ def resolve_verification_in_pod(verification: Verification | None) -> Verificati
 def list_samples_to_fetch(spec: EnsembleSpec) -> list[Member]:
     """Return the samples file, if there is one, as a member for `plan_fetch_steps`."""
     return [] if spec.verification is None else [Member(name="verification", model=spec.verification.source)]
+
+
+def resolve_explanation_in_pod(explanation: Explanation | None) -> Explanation | None:
+    """Return the settings with the background file as the pod sees it; see `resolve_source_in_pod`."""
+    if explanation is None:
+        return None
+    background = explanation.background
+    return Explanation(background=BackgroundFile(uri=resolve_uri_in_pod(background.uri), sha256=background.sha256))
+
+
+def list_background_to_fetch(spec: EnsembleSpec) -> list[Member]:
+    """Return the background file, if there is one, as a member for `plan_fetch_steps`."""
+    return [] if spec.explanation is None else [Member(name="background", model=spec.explanation.background.source)]
 
 
 def resolve_transforms_in_pod(transforms: tuple[TransformSpec, ...] | None) -> tuple[TransformSpec, ...] | None:
@@ -118,12 +132,14 @@ def list_ensemble_claims(spec: EnsembleSpec) -> tuple[str, ...]:
 
 
 def list_sources(spec: EnsembleSpec) -> list[ModelSource]:
-    """Return all files of an ensemble: its models, its samples, and the files of its transforms."""
+    """Return all files of an ensemble: its models, its samples and background, and the files of its transforms."""
     sources = [source for member in spec.members for source in member.sources]
     if spec.combination.model is not None:
         sources.append(spec.combination.model)
     if spec.verification is not None:
         sources.append(spec.verification.source)
+    if spec.explanation is not None:
+        sources.append(spec.explanation.background.source)
     return [*sources, *list_transform_files(spec.transforms).values()]
 
 

@@ -212,5 +212,6 @@ def _list_members_to_fetch(
     if loaded:
         found += model_volumes.list_samples_to_fetch(ensemble.spec)
     if part.head:
+        found += model_volumes.list_background_to_fetch(ensemble.spec)
         found += model_volumes.list_transform_files_to_fetch(get_planned_transforms(ensemble.spec, plan))
     return found + ([Member(name=STACKING, model=stacking)] if stacking else [])

@@ -49,7 +49,16 @@ RolloutId = NewType("RolloutId", str)
 POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
 
-_POD_FIELDS = ("restarted_at", "inputs", "outputs", "transforms", "combination", "serving", "verification")
+_POD_FIELDS = (
+    "restarted_at",
+    "inputs",
+    "outputs",
+    "transforms",
+    "combination",
+    "serving",
+    "verification",
+    "explanation",
+)
 _PLACEMENT_FIELDS = {
     "tolerations",
     "priority_class_name",

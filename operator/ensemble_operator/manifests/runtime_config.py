@@ -12,6 +12,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
 from ensemble_operator.manifests.fusion import split_groups_by_stage
 from ensemble_operator.manifests.model_volumes import (
+    resolve_explanation_in_pod,
     resolve_member_in_pod,
     resolve_source_in_pod,
     resolve_transforms_in_pod,
@@ -68,6 +69,7 @@ def build_local_config(
         shared_layers=_list_sharing_members(plan),
         predicted_rows_per_second=_get_request_rate(plan),
         verification=spec.verification,
+        explanation=spec.explanation,
     )
 
 
@@ -111,6 +113,7 @@ def build_head_config(
         predicted_rows_per_second=_get_request_rate(plan),
         under_load_requests=_compute_under_load_requests(ensemble, plan),
         verification=resolve_verification_in_pod(spec.verification),
+        explanation=resolve_explanation_in_pod(spec.explanation),
     )
 
 

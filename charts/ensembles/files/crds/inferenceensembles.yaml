@@ -732,6 +732,16 @@ spec:
                         - Timestamp
                         - Text
                         type: string
+                    positions:
+                      description: For one of several inputs, the position of each of its `columns` in a row that is sent
+                        as one list. One input may omit them, and takes the remaining positions.
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        maximum: 65535
+                        minimum: 0
+                        type: integer
                     literalValues:
                       additionalProperties:
                         maxItems: 65536
@@ -1041,6 +1051,16 @@ spec:
                         - Timestamp
                         - Text
                         type: string
+                    positions:
+                      description: For one of several inputs, the position of each of its `columns` in a row that is sent
+                        as one list. One input may omit them, and takes the remaining positions.
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        maximum: 65535
+                        minimum: 0
+                        type: integer
                     literalValues:
                       additionalProperties:
                         maxItems: 65536
@@ -1824,6 +1844,48 @@ spec:
                 required:
                 - uri
                 - sha256
+              explanation:
+                description: Enables the route `:explain`, which returns Shapley values of the result for the columns of a
+                  record.
+                type: object
+                properties:
+                  background:
+                    description: The rows with which each record is compared.
+                    type: object
+                    x-kubernetes-validations:
+                    - rule: '!self.uri.startsWith(''file://.'')'
+                      message: file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image),
+                        pvc://CLAIM/path, https://... or s3://...
+                      reason: FieldValueInvalid
+                      fieldPath: .uri
+                    - rule: '!self.uri.startsWith(''pvc://'') || self.uri.matches(''^pvc://[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[^/]'')'
+                      message: expected pvc://CLAIM/path
+                      reason: FieldValueInvalid
+                      fieldPath: .uri
+                    - rule: '!has(self.secretName) || !(self.uri.startsWith(''pvc://'') || self.uri.startsWith(''file://''))'
+                      message: only files that are fetched need credentials; this one is mounted
+                      reason: FieldValueInvalid
+                      fieldPath: .secretName
+                    properties:
+                      uri:
+                        description: The file that `init --explain` or `save` wrote, with any scheme that `model.uri` accepts.
+                        maxLength: 2048
+                        pattern: ^[a-z][a-z0-9+.-]*://.+
+                        type: string
+                      sha256:
+                        description: SHA-256 digest of the file, verified before it is parsed.
+                        pattern: ^[0-9a-f]{64}$
+                        type: string
+                      secretName:
+                        description: In a cluster, a Secret whose keys become environment variables for the download.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - uri
+                    - sha256
+                required:
+                - background
               disableEngines:
                 description: 'Serve and profile every member with its reference model alone: without CUDA streams and graphs,
                   other GPU or CPU engines, fusion and partitions. It overrides the members'' settings, and needs their `model.sha256`.'
@@ -2133,6 +2195,12 @@ spec:
                         default: false
                         description: Also log the inputs, which may hold personal data.
                         type: boolean
+                      idColumn:
+                        description: The column of a request that holds each row's ID, which is logged as `id`. It need not
+                          be an input.
+                        maxLength: 1024
+                        minLength: 1
+                        type: string
                       flushSeconds:
                         default: 60
                         description: Maximum time between a request and its file.
@@ -2161,6 +2229,22 @@ spec:
                         type: string
                     required:
                     - uri
+                  optionalColumns:
+                    description: The columns that a request may omit, which are then null. Any other omitted column is an
+                      error.
+                    maxItems: 4096
+                    minItems: 1
+                    type: array
+                    items:
+                      maxLength: 1024
+                      type: string
+                  mlflowPredictions:
+                    description: 'What `/invocations` returns for a classifier: its Label, as MLflow does for scikit-learn''s
+                      estimators, or the Probability of its positive class, as for a binary booster. Default: all outputs.'
+                    enum:
+                    - Label
+                    - Probability
+                    type: string
               devices:
                 default: {}
                 description: Devices that may serve the ensemble.
