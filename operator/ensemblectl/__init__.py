@@ -6,10 +6,10 @@ It imports both the control plane and the runtime, and neither imports it. Only 
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ensemblectl.inference import Ensemble
+    from ensemblectl.inference import Ensemble, Explanations
     from ensemblectl.saving.run import SaveReport, save
 else:
-    _MODULES = {"Ensemble": "inference", "SaveReport": "saving.run", "save": "saving.run"}
+    _MODULES = {"Ensemble": "inference", "Explanations": "inference", "SaveReport": "saving.run", "save": "saving.run"}
 
     def __getattr__(name: str) -> object:
         # Every command imports this package, and most do not need the API.
@@ -25,4 +25,4 @@ else:
             raise ModuleNotFoundError(install_hint(error) or str(error), name=error.name) from error
 
 
-__all__ = ["Ensemble", "SaveReport", "save"]
+__all__ = ["Ensemble", "Explanations", "SaveReport", "save"]

@@ -5,24 +5,26 @@ from __future__ import annotations
 import os
 import threading
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, Self
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ensemble_runtime.errors import EnsembleError
+from ensemblectl.client.explanations import Explanations, ExplanationTarget, explain_rows
 from ensemblectl.client.inference import mask_nan_labels, predict
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.memory import convert_rows
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 
-__all__ = ["DataFrame", "Ensemble"]
+__all__ = ["DataFrame", "Ensemble", "Explanations"]
 
+_Result = TypeVar("_Result")
 _Items = Sequence[str | os.PathLike[str] | bytes | NDArray[Any]]
 
 
@@ -51,7 +53,9 @@ class Ensemble:
             EnsembleError: The manifest, a model or a device is invalid or missing.
         """
         with HOSTS.keep_alive():
-            return cls(OfflineServer(read_offline_manifest(Path(manifest)), [Path(file) for file in profiles]))
+            return cls(
+                OfflineServer(read_offline_manifest(Path(manifest), explains=True), [Path(file) for file in profiles])
+            )
 
     def predict(
         self,
@@ -76,30 +80,17 @@ class Ensemble:
         Raises:
             EnsembleError: The rows do not match the inputs, a member failed, or the ensemble is closed.
         """
-        if self._server.is_closed:
-            raise EnsembleError("the ensemble is closed; call Ensemble.load again")
+        inputs = self._convert_rows(rows)
         model = self._server.model
-        inputs = convert_rows(rows, model.inputs, partial(warnings.warn, stacklevel=2))
-        ended = threading.Event()
-
-        def check_ended(*_: float) -> None:
-            if ended.is_set():
-                raise CancelledError
-
-        # The client runs an event loop, and so may this thread, as in a notebook.
-        with ThreadPoolExecutor(1) as pool:
-            try:
-                response = pool.submit(
-                    predict,
-                    model,
-                    inputs,
-                    rows_per_request=self._server.request_rows,
-                    parameters={"return_members": members, "disagreement": disagreement},
-                    outputs=model.select_outputs(include),
-                    on_progress=check_ended,
-                ).result()
-            finally:
-                ended.set()  # after Ctrl-C, send no further requests
+        send = partial(
+            predict,
+            model,
+            inputs,
+            rows_per_request=self._server.request_rows,
+            parameters={"return_members": members, "disagreement": disagreement},
+            outputs=model.select_outputs(include),
+        )
+        response = _call_in_thread(send)
         unknown_categories = describe_unknown_categories(response.unknown_categories)
         if unknown_categories:
             warnings.warn(unknown_categories, stacklevel=2)
@@ -108,6 +99,32 @@ class Ensemble:
         if len(nan_rows):
             warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
         return {name: np.asarray(values) for name, values in {**outputs, **labels}.items()}
+
+    def explain(
+        self,
+        rows: ArrayLike | Mapping[str, ArrayLike] | Sequence[Mapping[str, Any]] | DataFrame,
+        *,
+        output: str | None = None,
+        class_name: str | int | None = None,
+    ) -> Explanations:
+        """Return the Shapley values of each row's result. The manifest needs `explanation`.
+
+        Args:
+            rows: As for `predict`.
+            output: The output to explain. The default is the first one with floats.
+            class_name: Its class. The default is a binary classifier's positive one, and otherwise the predicted one.
+
+        Raises:
+            EnsembleError: The ensemble has no background, or as for `predict`.
+        """
+        inputs = self._convert_rows(rows)
+        target = ExplanationTarget(output, class_name)
+        return _call_in_thread(partial(explain_rows, self._server.model, inputs, target, is_private=True))
+
+    def _convert_rows(self, rows: object) -> dict[str, NDArray[Any]]:
+        if self._server.is_closed:
+            raise EnsembleError("the ensemble is closed; call Ensemble.load again")
+        return convert_rows(rows, self._server.model.inputs, partial(warnings.warn, stacklevel=3))
 
     def close(self) -> None:
         """Stop the ensemble's processes. They also stop when this object is collected or this process ends."""
@@ -121,3 +138,18 @@ class Ensemble:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("an Ensemble cannot be pickled; call Ensemble.load in the worker that uses it")
+
+
+def _call_in_thread(send: Callable[..., _Result]) -> _Result:
+    """Call a client function that takes `on_progress`. It runs an event loop, and so may this thread, in a notebook."""
+    ended = threading.Event()
+
+    def check_ended(*_: float) -> None:
+        if ended.is_set():
+            raise CancelledError
+
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            return pool.submit(send, on_progress=check_ended).result()
+        finally:
+            ended.set()  # after Ctrl-C, send no further requests

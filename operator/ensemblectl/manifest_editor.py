@@ -102,6 +102,14 @@ def set_verification(text: str, uri: str, sha256: str) -> str:
     return editor.apply()
 
 
+def set_background(text: str, uri: str, sha256: str) -> str:
+    """Return the manifest with a reference to the background of explanations."""
+    editor = _Editor(text)
+    after = None if editor.spec.flow_style else editor.spec
+    editor.set(editor.spec, ["explanation"], {"background": {"uri": uri, "sha256": sha256}}, after=after)
+    return editor.apply()
+
+
 def set_transform(text: str, transform: Mapping[str, Any], *, after: str, comment: str) -> str:
     """Return the manifest with new options for a transform. If it is missing, it follows that of the type `after`."""
     editor = _Editor(text)

@@ -33,6 +33,9 @@ from ensemblectl.cli.options import (
     ContextOption,
     DecimalOption,
     EncodingOption,
+    ExplainClassOption,
+    ExplainOption,
+    ExplainOutputOption,
     IncludeOption,
     ManifestArgument,
     NameArgument,
@@ -57,6 +60,7 @@ from ensemblectl.messages import detail, note, summarize_messages
 
 if TYPE_CHECKING:
     from ensemble_operator.api.manifest import Manifest
+    from ensemblectl.client.explanations import ExplanationTarget
     from ensemblectl.data.inputs import DataOptions
     from ensemblectl.data.sample import SampleFile
 
@@ -120,6 +124,13 @@ def _data_options(
         raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
     chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
     return DataOptions(chosen, TextFormat(encoding, decimal), pixels, resize)
+
+
+def _choose_explanation(explain: bool, output: str | None, class_name: str | None) -> ExplanationTarget | None:
+    from ensemblectl.client.explanations import ExplanationTarget
+
+    is_requested = explain or output is not None or class_name is not None
+    return ExplanationTarget(output, class_name) if is_requested else None
 
 
 def _select_environment(manifest: Path | None, training_env: bool) -> None:
@@ -217,6 +228,14 @@ def init(
         bool,
         typer.Option(
             "--no-verify", help="With --data: do not serve the ensemble to verify it.", rich_help_panel=DATA_PANEL
+        ),
+    ] = False,
+    explain: Annotated[
+        bool,
+        typer.Option(
+            "--explain",
+            help="Enable explanations, and store 100 rows of --data beside the manifest as their background.",
+            rich_help_panel=DATA_PANEL,
         ),
     ] = False,
     labels: Annotated[
@@ -328,6 +347,7 @@ def init(
     """
     from ensemblectl.data.items import is_item_data
     from ensemblectl.guesses import record_guesses
+    from ensemblectl.init.background import add_background
     from ensemblectl.init.decisions import Decisions
     from ensemblectl.init.evidence import Hints
     from ensemblectl.init.generate import ImageOptions, generate_manifest, parse_rule, report_decisions
@@ -338,6 +358,8 @@ def init(
     images = None if image is None else ImageOptions(parse_image_size(image), normalize)
     if labels is not None and data is None:
         raise typer.BadParameter("requires --data", param_hint="--labels")
+    if explain and data is None:
+        raise typer.BadParameter("requires --data", param_hint="--explain")
     text_format = _data_options("", decimal, encoding, None, resize=False).text_format
     hints = Hints(
         parse_rule(rule),
@@ -390,6 +412,7 @@ def init(
             strict=strict,
             verify=verify,
             can_reduce_decoding=can_reduce_decoding,
+            add_background=partial(add_background, data=data, text_format=text_format) if explain and data else None,
         )
     note("\n".join(result))
     sys.stdout.write(record_guesses(manifest, decisions.guesses))
@@ -817,6 +840,18 @@ def predict(
         typer.Option("--disagreement", help="Also return the members' disagreement.", rich_help_panel=OUTPUTS_PANEL),
     ] = False,
     include: IncludeOption = None,
+    id_column: Annotated[
+        str | None,
+        typer.Option(
+            "--id",
+            metavar="COLUMN",
+            help="A column to copy to the output. The server logs each row under its value.",
+            rich_help_panel=OUTPUTS_PANEL,
+        ),
+    ] = None,
+    explain: ExplainOption = False,
+    explain_output: ExplainOutputOption = None,
+    explain_class: ExplainClassOption = None,
     save: Annotated[
         Path | None,
         typer.Option(
@@ -853,7 +888,8 @@ def predict(
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     parameters = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
-    options = PredictOptions(reading, rows, parameters, include or (), save)
+    target = _choose_explanation(explain, explain_output, explain_class)
+    options = PredictOptions(reading, rows, parameters, include or (), save, id_column, target)
     sys.exit(show_predictions(address, port, data, options, output))
 
 
@@ -885,6 +921,9 @@ def score(
         typer.Option("--disagreement", help="Also write the members' disagreement.", rich_help_panel=OUTPUTS_PANEL),
     ] = False,
     include: IncludeOption = None,
+    explain: ExplainOption = False,
+    explain_output: ExplainOutputOption = None,
+    explain_class: ExplainClassOption = None,
     file_format: Annotated[
         ScoreFormat,
         typer.Option(
@@ -938,8 +977,9 @@ def score(
     from ensemblectl.score.pipeline import ScoreOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    target = _choose_explanation(explain, explain_output, explain_class)
     options = ScoreOptions(
-        reading, tuple(ids or ()), members, disagreement, file_format, max_errors, tuple(include or ())
+        reading, tuple(ids or ()), members, disagreement, file_format, max_errors, tuple(include or ()), target
     )
     job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image, device_class
     if cluster and training_env:

@@ -84,6 +84,22 @@ TrainingEnvOption = Annotated[
 ResizeOption = Annotated[
     bool, typer.Option("--resize", help="Resize images to the ensemble's input size.", rich_help_panel=DATA_PANEL)
 ]
+ExplainOption = Annotated[
+    bool,
+    typer.Option("--explain", help="Add the Shapley value of each column.", rich_help_panel=OUTPUTS_PANEL),
+]
+ExplainOutputOption = Annotated[
+    str | None,
+    typer.Option(metavar="NAME", help="The output to explain. Default: the first.", rich_help_panel=OUTPUTS_PANEL),
+]
+ExplainClassOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="The class to explain. Default: the positive or else the predicted one.",
+        rich_help_panel=OUTPUTS_PANEL,
+    ),
+]
 IncludeOption = Annotated[
     list[str] | None,
     typer.Option(

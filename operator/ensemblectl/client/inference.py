@@ -329,6 +329,7 @@ def predict(
     parameters: Mapping[str, object],
     outputs: Sequence[str] = (),
     on_progress: Callable[[float, int], None] = lambda done, total: None,
+    row_ids: NDArray[Any] | None = None,
 ) -> InferenceResult:
     """Run inference on all rows.
 
@@ -339,6 +340,7 @@ def predict(
         parameters: Request parameters, such as ``return_members``.
         outputs: The outputs to return; by default all but those that are computed only on request.
         on_progress: Called with the numbers of finished and total rows. A slow item counts as a fraction.
+        row_ids: The ID of each row, under which the server logs it.
 
     Returns:
         The outputs of all rows; the parameters include `partial` if any response was partial. If a transform returns
@@ -352,7 +354,7 @@ def predict(
     inputs, rows = validate_inputs(server, arrays)
     parts = split_rows(server, inputs, rows, rows_per_request, _CONNECTIONS)
     results: dict[int, InferenceResult] = {}
-    RequestSender(server, inputs, parameters, outputs, on_progress).send(parts, results.__setitem__)
+    RequestSender(server, inputs, parameters, outputs, on_progress, row_ids).send(parts, results.__setitem__)
     return _concatenate([results[i] for i in range(len(parts))], parts, allows_ragged=bool(server.transforms))
 
 
@@ -366,8 +368,10 @@ class RequestSender:
         parameters: Mapping[str, object],
         outputs: Sequence[str] = (),
         on_progress: Callable[[float, int], None] = lambda done, total: None,
+        row_ids: NDArray[Any] | None = None,
     ) -> None:
         server.check_parameters(parameters)
+        self._row_ids = row_ids
         self._server = server
         self._inputs = inputs
         self._parameters = parameters
@@ -416,7 +420,10 @@ class RequestSender:
             self._running[request_id] = 0.0
         try:
             self._check_file_sizes(part)
-            request = encode_request(self._server, self._inputs, part, self._parameters, self._outputs, request_id)
+            parameters = self._parameters
+            if self._row_ids is not None:
+                parameters = {**parameters, "row_ids": json.dumps(self._row_ids[part].tolist())}
+            request = encode_request(self._server, self._inputs, part, parameters, self._outputs, request_id)
             return await _send_with_retries(connection, request, self._server.file_outputs)
         except DataError as error:
             raise _BadPartError(error) from error

@@ -16,6 +16,7 @@ from urllib.parse import quote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import can_return_members
 from ensemble_runtime.errors import DataError
@@ -81,6 +82,8 @@ class ServedModel:
     """False if a transform merges the outputs, so that those of single members are not available."""
     max_body_bytes: int | None = None
     """The limit on the size of a request, if reported."""
+    explained_columns: tuple[str, ...] = ()
+    """The columns of an explanation; none unless the ensemble has a background."""
 
     @property
     def takes_files(self) -> bool:
@@ -178,6 +181,7 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
             transforms=_parse_transforms(parameters),
             can_return_members=parameters.get("return_members") != "false",
             max_body_bytes=_parse_limit(parameters.get("max_body_bytes")),
+            explained_columns=tuple(json.loads(parameters.get("explanation.columns") or "[]")),
         )
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error
@@ -212,6 +216,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
         outputs={tensor.name: tensor for tensor in signature.outputs},
         transforms=tuple(transform.type for transform in transforms),
         can_return_members=can_return_members(spec),
+        explained_columns=tuple(list_explained_columns(signature.inputs)) if spec.explanation else (),
     )
 
 

@@ -7,19 +7,25 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import map_columns
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.choices import PixelRange
+from ensemblectl.client.files import to_object_array
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.files import Sources, TextFormat, read_selected
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.path_columns import convert_table
+from ensemblectl.data.sources import read_identified_columns
 from ensemblectl.messages import note
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Arrays = Mapping[str, NDArray[Any]]
+
+
+FILE_IDS_MESSAGE = "--id: images and other files are identified by their file names; remove it"
 
 
 @dataclass(frozen=True)
@@ -44,6 +50,21 @@ def read_inputs(sources: Sources, server: ServedModel, options: DataOptions) -> 
     if isinstance(parsed, ImageFolder):
         return to_inputs(parsed, server, options)
     return convert_table(schema, server.inputs, parsed), []
+
+
+def read_identified_inputs(
+    sources: Sources, server: ServedModel, options: DataOptions, id_column: str
+) -> tuple[Arrays, NDArray[Any]]:
+    """Read a table's inputs, and its ID column as strings with the spelling of the file.
+
+    Raises:
+        DataError: As `read_inputs`, or the table lacks the column.
+    """
+    if isinstance(sources, ImageFolder):
+        raise DataError(FILE_IDS_MESSAGE)
+    schema = TableSchema(server.inputs, options.columns, cache(note), ids=[id_column])
+    columns, ids = read_identified_columns(sources, schema, options.text_format, cache(note))
+    return convert_table(schema, server.inputs, columns), to_object_array(ids)
 
 
 def to_inputs(parsed: Arrays | ImageFolder, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
+from ensemble_runtime.tables.column_values import spell_id
 from ensemble_runtime.tables.columns import match_columns
 from ensemble_runtime.tables.csv_tables import CsvReader
 from ensemble_runtime.tables.parsing import TextColumns, Warn, decode_lines, ignore_warning
@@ -205,15 +206,36 @@ def read_selected_columns(
     Raises:
         DataError: A row is malformed, there are no rows, or the columns do not match.
     """
+    return read_identified_columns(sources, schema, text_format, warn)[0]
+
+
+def read_identified_columns(
+    sources: Sequence[Source], schema: TableSchema, text_format: TextFormat, warn: Warn
+) -> tuple[dict[str, NDArray[Any]], list[str]]:
+    """Like `read_selected_columns`, and also return the values of the schema's ID column, if it has one."""
     tables = []
+    ids: list[str] = []
+
+    def collect_ids(batch: Batch) -> None:
+        for values in batch.ids:
+            ids.extend(_spell_ids(values))
+
     for source in sources:
         with source.open(text_format, warn, is_streamed=False) as reader:
             if reader.is_sparse and not schema.is_resolved:
                 resolve_schema(schema, sources, text_format)
             if not reader.is_empty:
                 selection = select_from(schema, reader)
-                tables.append(attach_folder(read_columns(reader, selection), selection.paths, source.folder))
-    return _join_tables(tables, sources)
+                columns = read_columns(reader, selection, collect_ids)
+                tables.append(attach_folder(columns, selection.paths, source.folder))
+    return _join_tables(tables, sources), ids
+
+
+def _spell_ids(values: Any) -> list[str]:
+    """Return one of a `Batch`'s ID columns as strings, which are empty for missing IDs."""
+    if not isinstance(values, list):
+        values = values.to_pylist() if hasattr(values, "to_pylist") else values.tolist()
+    return ["" if value is None or value != value else spell_id(value) or str(value) for value in values]
 
 
 def read_all_columns(

@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlsplit
 import yaml
 from pydantic import TypeAdapter, ValidationError
 
-from ensemble_operator.api.ensemble import ServiceName
+from ensemble_operator.api.ensemble import InferenceEnsemble, ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
 from ensemble_runtime.config.model_description import (
@@ -172,6 +172,7 @@ def generate_manifest(
     strict: bool = False,
     verify: Callable[[Manifest], None] = lambda manifest: None,
     can_reduce_decoding: Callable[[Manifest], bool] = lambda manifest: False,
+    add_background: Callable[[str, InferenceEnsemble, Path], str] | None = None,
 ) -> str:
     """Return the text of a manifest for an ensemble of the given model files, and log every decision.
 
@@ -186,6 +187,7 @@ def generate_manifest(
         strict: Whether a guess is an error.
         verify: Checks the manifest before it is returned, and may raise.
         can_reduce_decoding: Checks whether the members tolerate JPEGs that are decoded at a reduced size.
+        add_background: Takes the text, the ensemble and its folder, and returns the text with explanations enabled.
 
     Raises:
         EnsembleError: A file is not a model, the models are incompatible, or `strict` forbids a guess.
@@ -212,8 +214,9 @@ def generate_manifest(
         write_graphs(draft.graphs, folder)
         warn_about_versions(loaded.ensemble.spec)
         verify(loaded)
-        reduces_decoding = shrinks_photos(loaded.ensemble.spec) and can_reduce_decoding(loaded)
-    manifest = enable_reduced_decoding(draft.text, loaded.ensemble.spec) if reduces_decoding else draft.text
+        manifest = draft.text if add_background is None else add_background(draft.text, loaded.ensemble, folder)
+        if shrinks_photos(loaded.ensemble.spec) and can_reduce_decoding(loaded):
+            manifest = enable_reduced_decoding(manifest, loaded.ensemble.spec)
     return record_guesses(manifest, group_messages(draft.decisions.guesses))
 
 

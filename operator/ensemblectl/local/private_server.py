@@ -40,7 +40,7 @@ PlanManifest = Callable[[Manifest, Sequence[Path]], tuple[PlanningInput, Plan]]
 """Profiles and plans a manifest, given further files with profiles."""
 
 
-def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
+def read_offline_manifest(file: Path, *, cascade: bool = True, explains: bool = False) -> Manifest:
     """Read a manifest, pin its models, and remove the settings that only suit online traffic.
 
     A quorum and a cascade's `underLoad` would make results depend on timing, because the queue is always full. Shadows
@@ -49,14 +49,15 @@ def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
     Args:
         file: The manifest.
         cascade: Whether to keep the cascade.
+        explains: Whether to keep the background of explanations, which then has to be available.
 
     Raises:
         EnsembleError: The manifest is invalid, or a model is missing.
     """
-    return to_offline_manifest(read_manifest(file), cascade=cascade)
+    return to_offline_manifest(read_manifest(file), cascade=cascade, explains=explains)
 
 
-def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest:
+def to_offline_manifest(manifest: Manifest, *, cascade: bool = True, explains: bool = False) -> Manifest:
     """Convert a manifest that has been read; see `read_offline_manifest`."""
     spec = manifest.ensemble.spec
     spec, digests = resolve_digests(spec.model_copy(update={"members": tuple(m for m in spec.members if not m.shadow)}))
@@ -72,7 +73,8 @@ def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest
         manifest,
         members=tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),
         combination=spec.combination.model_copy(update={"cascade": stages, "model": stacking}),
-        serving=spec.serving.model_copy(update={"quorum": None}),
+        serving=spec.serving.model_copy(update={"quorum": None, "mlflow_predictions": None}),
+        explanation=spec.explanation if explains else None,
         transforms=spec.transforms,
         objective=Objective(),
         autoscaling=None,

@@ -11,6 +11,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.util.formatting import format_number
+from ensemblectl.client.explanations import Explanations
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.results import BOX_CLASS, BOX_SCORE, find_output_spec, get_class_name, remove_padding
 from ensemblectl.client.server import ServedModel
@@ -21,10 +22,13 @@ _MAX_ROWS = 20
 _MAX_VALUES = 10
 _MAX_CHARACTERS = 60
 _TOP_CLASSES = 3
+_TOP_COLUMNS = 3
 _MAP_KINDS = (OutputKind.LABEL, OutputKind.UNCERTAINTY, OutputKind.MULTI_LABEL)
 
 
-def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedModel) -> RenderableType:
+def render_predictions(
+    outputs: Arrays, names: Sequence[str], server: ServedModel, explanations: Explanations | None = None
+) -> RenderableType:
     """Return a table of the first rows."""
 
     def format_cell(name: str, row: int) -> str:
@@ -42,8 +46,19 @@ def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedMode
         for i in range(min(total, _MAX_ROWS))
     ]
     headings = [_format_heading(name, values) for name, values in outputs.items()]
+    if explanations is not None:
+        headings.append("largest contributions")
+        for index, row in enumerate(rows):
+            row.append(_format_explanation(explanations, index))
     table = titled_table(f"{total} rows", ["row", *headings], rows)
     return table if total <= _MAX_ROWS else Group(table, f"and {total - _MAX_ROWS} more rows; -o json prints them all")
+
+
+def _format_explanation(explanations: Explanations, row: int) -> str:
+    values = explanations.values[row]
+    largest = (-np.abs(values)).argsort(kind="stable")[:_TOP_COLUMNS]
+    listed = ", ".join(f"{explanations.columns[index]} {values[index]:+.3g}" for index in largest)
+    return listed if explanations.classes is None else f"to {explanations.classes[row]}: {listed}"
 
 
 def _format_heading(name: str, values: NDArray[Any]) -> str:

@@ -8,9 +8,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
+from ensemblectl.client.explanations import (
+    Explanations,
+    ExplanationTarget,
+    explain_rows,
+    require_explanations,
+    to_columns,
+)
 from ensemblectl.client.inference import (
     Arrays,
     InferenceResult,
@@ -27,7 +38,7 @@ from ensemblectl.client.server import ServedModel, resolve_server
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.files import STDIN, TABLE_SUFFIXES, find_sources, save_outputs
-from ensemblectl.data.inputs import DataOptions, read_inputs
+from ensemblectl.data.inputs import FILE_IDS_MESSAGE, DataOptions, read_identified_inputs, read_inputs
 from ensemblectl.data.items import list_items, list_table_items, to_file_inputs
 from ensemblectl.messages import format_names, progress, warn
 from ensemblectl.predict.destination import ResultDestination
@@ -44,6 +55,9 @@ class PredictOptions:
     """Outputs that are computed only on request."""
     save: Path | None = None
     """A file, or a folder for outputs that are stored as one file for each item."""
+    id_column: str | None = None
+    """The column that identifies the rows, in the outputs and in the server's prediction log."""
+    explain: ExplanationTarget | None = None
 
 
 @dataclass(frozen=True)
@@ -53,11 +67,19 @@ class Predictions:
     server: ServedModel
     outputs: Arrays
     names: Sequence[str]
-    """The name of each row, if rows are files."""
+    """The name of each row, if rows are files or have IDs."""
     parameters: Mapping[str, object]
     """The parameters of the responses."""
     errors: Mapping[str, str] = field(default_factory=dict)
     """The reason why each bad item has no outputs."""
+    id_column: str | None = None
+    """The column that the `names` are from, unless they are those of files."""
+    explanations: Explanations | None = None
+
+    @property
+    def columns(self) -> Arrays:
+        """The outputs, followed by the explanations."""
+        return self.outputs if self.explanations is None else {**self.outputs, **to_columns(self.explanations)}
 
     def save(self, file: Path) -> None:
         """Write the outputs. Except in NumPy files, detections become one line for each box.
@@ -67,9 +89,13 @@ class Predictions:
         """
         has_only_boxes = all(is_detection(name, self.server) for name in self.outputs)
         if has_only_boxes and file.suffix.lower() in TABLE_SUFFIXES:
-            save_outputs(file, *to_box_table(self.outputs, self.server, self.names))
+            table, names = to_box_table(self.outputs, self.server, self.names)
         else:
-            save_outputs(file, self.outputs, self.names)
+            table, names = self.columns, self.names
+        if self.id_column is None:
+            save_outputs(file, table, names)
+        else:
+            save_outputs(file, {self.id_column: np.array(names, np.str_), **table})
 
 
 def predict_file(address: str, port: int, data: Path, options: PredictOptions) -> Predictions:
@@ -81,21 +107,43 @@ def predict_file(address: str, port: int, data: Path, options: PredictOptions) -
     if data != STDIN and not data.exists() and not glob.has_magic(str(data)):
         raise DataError(f"{data}: No such file or directory")
     server = resolve_server(address, port)
+    if options.explain is not None:
+        require_explanations(server)
+    if options.id_column in server.outputs:
+        raise DataError(f"--id: column '{options.id_column}' has the name of an output; choose another column")
     items = list_items([str(data)], server, options.reading)
     if items is not None:
+        if options.id_column is not None:
+            raise DataError(FILE_IDS_MESSAGE)
         return _predict_items(server, to_file_inputs(items, server), items, options, is_table=False)
-    arrays, names = read_inputs(find_sources(data), server, options.reading)
+
+    row_ids = None
+    names: Sequence[str] = ()
+    if options.id_column is None:
+        arrays, names = read_inputs(find_sources(data), server, options.reading)
+    else:
+        arrays, row_ids = read_identified_inputs(find_sources(data), server, options.reading, options.id_column)
     if _has_item_results(server, arrays):
         inputs, rows = validate_inputs(server, arrays)
         items = [Item(name, name, ()) for name in names] or list_table_items(inputs, server, range(rows))
-        return _predict_items(server, inputs, items, options, is_table=True)
+        return _predict_items(server, inputs, items, options, row_ids, is_table=True)
+    return _predict_rows(server, arrays, names, options, row_ids)
 
+
+def _predict_rows(
+    server: ServedModel, arrays: Arrays, names: Sequence[str], options: PredictOptions, row_ids: NDArray[Any] | None
+) -> Predictions:
     outputs = server.select_outputs(options.include)
-    result = predict_with_progress(server, arrays, options.rows_per_request, options.parameters, outputs)
+    result = predict_with_progress(server, arrays, options.rows_per_request, options.parameters, outputs, row_ids)
     for name, values in result.outputs.items():
         if is_ragged(values) and is_detection(name, server):
             raise DataError(f"data: the shape of output '{name}' differs between rows; use the Python API")
-    predictions = _collect(server, result, names, {})
+    predictions = _collect(server, result, names if row_ids is None else row_ids.tolist(), {})
+    predictions = replace(predictions, id_column=options.id_column)
+    if options.explain is not None:
+        with show_row_progress("explaining") as on_progress:
+            explanations = explain_rows(server, arrays, options.explain, on_progress=on_progress)
+        predictions = replace(predictions, explanations=explanations)
     if options.save is not None:
         predictions.save(options.save)
     return predictions
@@ -108,7 +156,13 @@ def _has_item_results(server: ServedModel, arrays: Arrays) -> bool:
 
 
 def _predict_items(
-    server: ServedModel, inputs: Arrays, items: Sequence[Item], options: PredictOptions, *, is_table: bool
+    server: ServedModel,
+    inputs: Arrays,
+    items: Sequence[Item],
+    options: PredictOptions,
+    row_ids: NDArray[Any] | None = None,
+    *,
+    is_table: bool,
 ) -> Predictions:
     """Send each item on its own. Large results are written or summarized as they arrive."""
     has_member_outputs = any(options.parameters.values())
@@ -122,7 +176,8 @@ def _predict_items(
         results[row] = replace(result, outputs=destination.reduce(items[row], result.outputs))
 
     with show_row_progress() as on_progress:
-        sender = RequestSender(server, inputs, options.parameters, server.select_outputs(options.include), on_progress)
+        outputs = server.select_outputs(options.include)
+        sender = RequestSender(server, inputs, options.parameters, outputs, on_progress, row_ids)
         sender.send([slice(row, row + 1) for row in range(len(items))], keep_result, errors.__setitem__)
     if not results:
         raise DataError(f"no item could be predicted: {items[0].name}: {errors[0]}")
@@ -131,7 +186,8 @@ def _predict_items(
     result = merge_responses([results[row] for row in good_rows], partial(stack_items, server=server))
     _warn_about_unknown_categories(result)
     bad_items = {items[row].name: errors[row] for row in sorted(errors)}
-    predictions = _collect(server, result, [items[row].name for row in good_rows], bad_items)
+    names = [items[row].name for row in good_rows] if row_ids is None else row_ids[good_rows].tolist()
+    predictions = replace(_collect(server, result, names, bad_items), id_column=options.id_column)
     if destination.table is not None:
         predictions.save(destination.table)
     return predictions
@@ -147,10 +203,10 @@ def _collect(
 
 
 @contextmanager
-def show_row_progress() -> Iterator[Callable[[float, int], None]]:
+def show_row_progress(title: str = "predicting") -> Iterator[Callable[[float, int], None]]:
     """Show a progress bar, and yield the callback that the client updates it with."""
     with progress() as bar:
-        task = bar.add_task("predicting", detail="")
+        task = bar.add_task(title, detail="")
 
         def report(done: float, total: int) -> None:
             bar.update(task, completed=done, total=total, detail=f"{int(done)} of {total} rows, {done / total:.0%}")
@@ -164,6 +220,7 @@ def predict_with_progress(
     rows_per_request: int,
     parameters: Mapping[str, object],
     outputs: Sequence[str] = (),
+    row_ids: NDArray[Any] | None = None,
 ) -> InferenceResult:
     """Run `predict` with a progress bar, and warn about unknown categories."""
     with show_row_progress() as on_progress:
@@ -174,6 +231,7 @@ def predict_with_progress(
             parameters=parameters,
             outputs=outputs,
             on_progress=on_progress,
+            row_ids=row_ids,
         )
     _warn_about_unknown_categories(result)
     return result

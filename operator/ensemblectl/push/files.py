@@ -22,7 +22,7 @@ from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemblectl.local.models import fetch_models
 
 SAMPLES_FIELD = ("spec", "verification")
-DATA_FIELDS = (SAMPLES_FIELD, ("spec", "transforms", 0, "files", RESULTS_ROLE))
+DATA_FIELDS = (SAMPLES_FIELD, ("spec", "explanation", "background"), ("spec", "transforms", 0, "files", RESULTS_ROLE))
 """The files that contain records of the user's data."""
 _BLOCK_BYTES = 2**20
 

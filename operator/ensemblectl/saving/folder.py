@@ -12,9 +12,10 @@ from ensemblectl.saving.errors import SaveError
 MEMBERS = "members"
 FUNCTIONS = "functions.zip"
 RESULTS = "results.npz"
+BACKGROUND = "background.npz"
 MANIFEST = "ensemble.yaml"
 
-_ENTRIES = (MEMBERS, FUNCTIONS, RESULTS, MANIFEST)
+_ENTRIES = (MEMBERS, FUNCTIONS, RESULTS, BACKGROUND, MANIFEST)
 """The manifest is last, so that `up --watch` never sees one without its files."""
 
 

@@ -22,6 +22,7 @@ from ensemble_runtime.functions.results import StoredResults, compute_fingerprin
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes
+from ensemblectl.saving.background import write_background
 from ensemblectl.saving.cases import list_cases
 from ensemblectl.saving.check import verify_in_new_process
 from ensemblectl.saving.definition import read_definition, to_object_name
@@ -61,6 +62,7 @@ def save(
     weights: Mapping[str, float] | Sequence[float] | None = None,
     batched: bool = False,
     verify: bool = True,
+    explain: bool = False,
 ) -> SaveReport:
     """Write models and the functions around them into a folder, whose ``ensemble.yaml`` can be served without an edit.
 
@@ -78,6 +80,7 @@ def save(
         weights: The members' weights in that rule, by name or in their order.
         batched: Whether the functions take a DataFrame, and return one row for each of its rows.
         verify: Whether to serve the folder from a new process, and compare its results with those of plain Python.
+        explain: Whether to enable explanations, and store 100 records of `data` as their background.
 
     Raises:
         EnsembleError: The ensemble cannot be served as it is, or the served results differ. The folder is unchanged.
@@ -103,7 +106,8 @@ def save(
             setup = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
             writer = _Writer(plain, signature, setup, draft, to_object_name(destination.resolve().name, "ensemble"))
             stored = writer.write_members(progress, warnings)
-            records = writer.write_manifest(stored, len(runs), warnings)
+            explanation = write_background(data, signature, setup, draft, warnings) if explain else None
+            records = writer.write_manifest(stored, len(runs), explanation, warnings)
         except (ValidationError, ManifestError) as error:
             raise SaveError(f"the ensemble exceeds what a manifest can declare: {error}") from error
         difference = None
@@ -188,10 +192,14 @@ class _Writer:
         warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
         return stored
 
-    def write_manifest(self, members: Sequence[StoredMember], sample_runs: int, warnings: list[str]) -> int:
+    def write_manifest(
+        self, members: Sequence[StoredMember], sample_runs: int, explanation: dict[str, Any] | None, warnings: list[str]
+    ) -> int:
         """Write the functions, the results and the manifest, and return the number of the sample's stored records."""
         files = {FUNCTIONS_ROLE: self._write_functions(warnings)}
         spec = build_spec(self.signature, self.rule, members, files, self.folder)
+        if explanation is not None:
+            spec["explanation"] = explanation
         cases, records = list_cases(self.signature, self.rule, sample_runs)
         largest_mib = max(sum(values.nbytes for values in case.inputs.values()) // case.items for case in cases) >> 20
         if _BODY_MARGIN * largest_mib > Serving().max_body_mib:

@@ -87,10 +87,20 @@ def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
     frame = data if is_frame else _to_frame(data)
     if frame.empty or not frame.columns.is_unique:
         raise SaveError("data: expected at least one record, and distinct names of columns")
-    rows = _choose_rows(frame, max_records)
-    frame = frame.iloc[rows].reset_index(drop=True)
-    records = frame.to_dict("records") if is_frame else [dict.fromkeys(frame) | dict(data[row]) for row in rows]
-    return Sample(frame, records), _describe_record(frame, records, is_frame)
+    sample = _take_rows(data, frame, _choose_rows(frame, max_records))
+    return sample, _describe_record(sample.frame, sample.records, is_frame)
+
+
+def take_sample(data: Any, rows: Sequence[int]) -> Sample:
+    """Return some records of the data that `read_sample` has accepted."""
+    return _take_rows(data, data if isinstance(data, pandas.DataFrame) else _to_frame(data), rows)
+
+
+def _take_rows(data: Any, whole: Any, rows: Sequence[int]) -> Sample:
+    frame = whole.iloc[list(rows)].reset_index(drop=True)
+    if data is whole:
+        return Sample(frame, frame.to_dict("records"))
+    return Sample(frame, [dict.fromkeys(frame) | dict(data[row]) for row in rows])
 
 
 def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bool) -> Record:
@@ -214,11 +224,14 @@ def declare_record(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]:
                 **declare_infinity(arrays),
             )
         )
-    for columns in group_by_tensor(layout.columns).values():
+    for index, columns in enumerate(group_by_tensor(layout.columns).values()):
         columns = [_allow_fractions(column, samples) for column in columns]
         floats = [column.name for column in columns if column.type is ColumnType.FLOAT]
         arrays = [sample.frame[floats].to_numpy(np.float64, na_value=np.nan) for sample in samples if floats]
-        specs.append(ItemSpec(**declare_columns(columns, UNLIMITED), **declare_infinity(arrays)))
+        fields = declare_columns(columns, UNLIMITED) | declare_infinity(arrays)
+        if index > 0 and not layout.leaves:  # the first input takes the remaining positions
+            fields["positions"] = tuple(layout.names.index(column.name) for column in columns)
+        specs.append(ItemSpec(**fields))
     return specs
 
 

@@ -70,7 +70,11 @@ def build_scoring_job(
     memory = (options.memory_mib or 2048 * (1 + cores)) * MIB
     devices = [Device("", "", DeviceKind.GPU if gpus else DeviceKind.CPU, "", 0)]
     stacking = [Member(name="combination", model=spec.combination.model)] if spec.combination.model else []
-    others = [*volumes.list_samples_to_fetch(spec), *volumes.list_transform_files_to_fetch(spec.transforms)]
+    others = [
+        *volumes.list_samples_to_fetch(spec),
+        *volumes.list_background_to_fetch(spec),
+        *volumes.list_transform_files_to_fetch(spec.transforms),
+    ]
     fetches = volumes.plan_fetch_steps(
         [*(Member(name=m.name, model=x) for m in spec.members for x in m.sources), *stacking, *others]
     )
@@ -200,8 +204,8 @@ def _dump_manifest(ensemble: InferenceEnsemble, profiles: Sequence[ModelProfile]
     spec.pop("placement", None)
     for secret in ("tls", "apiKeys"):
         spec.get("serving", {}).pop(secret, None)
-    for owner in (*spec["members"], spec.get("combination", {}), spec):
-        for source in filter(None, map(owner.get, ("model", "prepare", "verification"))):
+    for owner in (*spec["members"], spec.get("combination", {}), spec.get("explanation", {}), spec):
+        for source in filter(None, map(owner.get, ("model", "prepare", "verification", "background"))):
             source["uri"] = volumes.resolve_uri_in_pod(source["uri"])
             source.pop("secretName", None)
     sources: list[InferenceEnsemble | ModelProfile] = [ensemble, *profiles]

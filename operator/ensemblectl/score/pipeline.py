@@ -28,6 +28,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.choices import ScoreFormat
+from ensemblectl.client.explanations import ExplanationTarget, explain_rows, to_columns
 from ensemblectl.client.inference import ROW_ERROR_STATUSES, mask_nan_labels, predict
 from ensemblectl.client.server import ServedModel
 from ensemblectl.client.unknown_categories import UnknownCategories
@@ -51,10 +52,11 @@ from ensemblectl.score.writer import PartWriter
 Arrays = Mapping[str, NDArray[Any]]
 
 _BATCH_SECONDS, _BATCH_BYTES, _BATCH_ROWS = 0.5, 2**24, 2**13
+_EXPLAINED_BATCH_ROWS = 32
 _MIN_THREADS, _MAX_THREADS = 4, 32
 _UNKNOWN_SIZE_THREADS = 8
 _FILE_BYTES_IN_FLIGHT = 2**27
-_ROW_IN_BATCH = re.compile(r" (in|for) row 0\b|\brow 0, ")
+_ROW_IN_BATCH = re.compile(r" (in|for) row 0\b|\brow 0, |\brecord 0: ")
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,7 @@ class ScoreOptions:
     max_errors: int = 100
     include: tuple[str, ...] = ()
     """Outputs that are computed only on request."""
+    explain: ExplanationTarget | None = None
 
     @property
     def parameters(self) -> dict[str, bool]:
@@ -81,6 +84,9 @@ class ScoreOptions:
         values = {"columns": ",".join(data.columns), "pixels": data.pixels, **vars(data.text_format)}
         values |= {"format": self.format, "max-errors": str(self.max_errors)}
         flags = {"members": self.members, "disagreement": self.disagreement, "resize": data.resize}
+        if self.explain is not None:
+            flags["explain"] = True
+            values |= {"explain-output": self.explain.output, "explain-class": self.explain.class_name}
         pairs = [*values.items(), *(("id", name) for name in self.ids), *(("include", name) for name in self.include)]
         return [f"--{name}={value}" for name, value in pairs if value] + [f"--{x}" for x in flags if flags[x]]
 
@@ -143,6 +149,10 @@ class Pipeline:
         has_variable_outputs = dataset.is_images and not all(x.fixed for x in spec.outputs)
         if has_variable_outputs or server.model.has_varying_results:
             self._size = 1  # the outputs of two images may not share an array
+        if options.explain is not None:
+            self._size = min(self._size, _EXPLAINED_BATCH_ROWS)
+        self._explaining = threading.Lock()
+        """The server explains one record at a time, and rejects the requests of too many threads."""
         # Each cell needs a running batch and a queued one, even while other threads decode.
         in_flight = 2 * max(map(sum, zip(*plan.matrix, strict=True)))
         decoding = len(os.sched_getaffinity(0))
@@ -279,6 +289,12 @@ class Pipeline:
             self._score_rows(batch, 0, batch.size, result)
         return result
 
+    def _explain_rows(self, inputs: Arrays) -> Arrays:
+        if self._options.explain is None:
+            return {}
+        with self._explaining:
+            return to_columns(explain_rows(self._model, inputs, self._options.explain, is_private=True))
+
     def _score_rows(self, batch: _Batch, start: int, stop: int, result: _Result) -> None:
         rows = slice(start, stop)
 
@@ -296,6 +312,7 @@ class Pipeline:
                 outputs=self._outputs,
                 on_progress=report_item,
             )
+            explanations = self._explain_rows(inputs)
         except (DataError, ServerRefusedError) as error:
             if isinstance(error, ServerRefusedError) and error.status not in ROW_ERROR_STATUSES:
                 raise
@@ -305,6 +322,7 @@ class Pipeline:
             result.unknown_categories += response.unknown_categories
             labels, nan_rows = mask_nan_labels(outputs, self._model.outputs)
             outputs = self._store_large_outputs(batch, start, {**outputs, **labels}, result)
+            outputs = {**outputs, **explanations}
             result.scored.append(({name: key[rows] for name, key in batch.keys.items()}, outputs))
             result.rows += stop - start
             result.nan_rows += len(nan_rows)

@@ -20,9 +20,11 @@ from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.choices import ScoreFormat
+from ensemblectl.client.explanations import require_explanations
 from ensemblectl.client.server import describe_model
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.ids import IdSchema, resolve_id_schema
+from ensemblectl.data.inputs import FILE_IDS_MESSAGE
 from ensemblectl.data.items import has_path_column, list_items
 from ensemblectl.local.measured_plans import stable_hash
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
@@ -46,8 +48,8 @@ def score_dataset(
         Terminated: The process received SIGTERM; the run can be resumed.
     """
     dataset = _list_rows(file, data, out, options)
-    needs_all_members = options.members or options.disagreement
-    manifest = read_offline_manifest(file, cascade=not needs_all_members)
+    needs_all_members = options.members or options.disagreement or options.explain is not None
+    manifest = read_offline_manifest(file, cascade=not needs_all_members, explains=options.explain is not None)
     identity = describe_run(manifest.ensemble.spec, options)
     ids = resolve_id_schema(list(dict.fromkeys(options.ids)), dataset.sources, options.data.text_format, note)
     is_compatible = partial(_has_id_types, ids, options.format)
@@ -78,13 +80,15 @@ def _list_rows(file: Path, data: Sequence[str], out: str, options: ScoreOptions)
     model = describe_model(ensemble.metadata.name, ensemble.spec)
     model.check_parameters(options.parameters)
     model.select_outputs(options.include)
+    if options.explain is not None:
+        require_explanations(model)
     items = list_items(data, model, options.data, exclude=out)
     dataset = list_dataset(data, exclude=out) if items is None else split_items(items)
     text_format = options.data.text_format
     if not dataset.is_images and has_path_column(dataset.sources[0], model, text_format):
         return split_path_tables(dataset, text_format)
     if dataset.is_images and options.ids:
-        raise DataError("--id: images and other files are identified by their file names; remove it")
+        raise DataError(FILE_IDS_MESSAGE)
     return dataset
 
 
@@ -113,6 +117,8 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
     settings = asdict(options) | {"max_errors": None}
     if not options.include:
         del settings["include"]  # so that the runs of earlier releases resume
+    if options.explain is None:
+        del settings["explain"]
     identity = {
         "manifest": stable_hash([members, spec.inputs, spec.outputs, combination]),
         "models": stable_hash([*digests, stacking and stacking.sha256]),
@@ -120,6 +126,8 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
     }
     if spec.transforms:
         identity["transforms"] = stable_hash(list(map(_describe_transform, spec.transforms)))
+    if spec.explanation is not None:
+        identity["background"] = spec.explanation.background.sha256
     return identity
 
 

@@ -100,6 +100,7 @@ def stat_files(paths: Iterable[Path]) -> dict[Path, Stamp]:
 def _list_local_sources(spec: EnsembleSpec, simulated: Collection[str]) -> dict[str, ModelSource]:
     sources = {"combination.model": spec.combination.model}
     sources["verification"] = spec.verification.source if spec.verification else None
+    sources["explanation.background"] = spec.explanation.background.source if spec.explanation else None
     sources |= list_transform_files(spec.transforms)
     for index, member in enumerate(spec.members):
         if member.name in simulated and member.model.sha256 is not None:

@@ -20,10 +20,12 @@ def show_predictions(address: str, port: int, data: Path, options: PredictOption
     """
     predictions = predict_file(address, port, data, options)
     if options.save is not None:
-        note(f"wrote {', '.join(predictions.outputs)} to {options.save}")
+        written = [*predictions.outputs, *(["explanations"] if predictions.explanations else [])]
+        note(f"wrote {', '.join(written)} to {options.save}")
     else:
         document = None if output is OutputFormat.TABLE else _to_document(predictions)
-        emit(output, document, lambda: render_predictions(predictions.outputs, predictions.names, predictions.server))
+        table = (predictions.outputs, predictions.names, predictions.server, predictions.explanations)
+        emit(output, document, lambda: render_predictions(*table))
     for name, reason in predictions.errors.items():
         note(f"left out {name}: {reason}")
     return BAD_ROWS_EXIT_CODE if predictions.errors else 0
@@ -31,11 +33,11 @@ def show_predictions(address: str, port: int, data: Path, options: PredictOption
 
 def _to_document(predictions: Predictions) -> dict[str, Any]:
     document: dict[str, Any] = {
-        "outputs": to_lists(predictions.outputs, predictions.server),
+        "outputs": to_lists(predictions.columns, predictions.server),
         "parameters": dict(predictions.parameters),
     }
     if predictions.names:
-        document["files"] = list(predictions.names)
+        document["files" if predictions.id_column is None else "ids"] = list(predictions.names)
     if predictions.errors:
         document["errors"] = [{"file": name, "reason": reason} for name, reason in predictions.errors.items()]
     return document

@@ -45,7 +45,7 @@ def build_table_inputs(
         for use in uses:
             if use.listed_categories:
                 categories[use.model.file][name] = use.listed_categories
-    tensors = _build_tensors(models, columns)
+    tensors = _add_positions(_build_tensors(models, columns), columns, names.per_model)
     _report_columns(tensors, columns, names.evidence, decisions)
     order = tuple(name for _, own in tensors for name in (column.name for column in own))
     subsets = [_select_columns(model, own, order) for model, own in zip(models, names.per_model, strict=True)]
@@ -103,6 +103,21 @@ def _build_tensors(
         tensor = EnsembleTensor("text", Datatype.BYTES, (len(long),))
         tensors.append((with_fields(tensor, maxBytes=size if size > TEXT_BYTES else None), long))
     return [(_with_columns(tensor, own), own) for tensor, own in tensors]
+
+
+def _add_positions(
+    tensors: list[tuple[EnsembleTensor, list[TypedColumn]]], columns: Sequence[TypedColumn], per_model: Sequence[Names]
+) -> list[tuple[EnsembleTensor, list[TypedColumn]]]:
+    """Record the order of training, if the inputs split the columns and the models agree on it."""
+    positions = {column.name: position for position, column in enumerate(columns)}
+    orders = [[positions[name] for name in names] for names in per_model]
+    has_one_order = max(map(len, orders)) == len(columns) and all(order == sorted(order) for order in orders)
+    if not has_one_order:
+        return tensors
+    placed = [
+        (with_fields(tensor, positions=tuple(positions[x.name] for x in own)), own) for tensor, own in tensors[1:]
+    ]
+    return [tensors[0], *placed]
 
 
 def _is_long(column: TypedColumn) -> bool:
