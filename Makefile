@@ -206,6 +206,10 @@ bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lowe
 bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
 
+.PHONY: bench-explanations
+bench-explanations: $(DEV_READY) ## Explanations of tree folds, compared with shap, and the latency of predictions beside them (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.explanations $(ARGS)
+
 bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their libraries and ONNX Runtime behind mosec (needs wrk; ARGS=--onedal for oneDAL)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 

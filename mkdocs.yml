@@ -67,6 +67,7 @@ nav:
           - how-to/containers.md
           - how-to/push.md
           - how-to/send-requests.md
+          - how-to/explain.md
           - how-to/score-a-dataset.md
           - how-to/score-on-a-cluster.md
       - Extend:

@@ -112,19 +112,19 @@ def build_requests(url: str, folder: Path, count: int) -> Target:
 
 
 @contextmanager
-def serve_ensemble(paths: Sequence[Path]) -> Iterator[str]:
-    """Serve the unedited manifest of `init` after autotuning, and yield the URL of predictions."""
+def serve_ensemble(paths: Sequence[Path], *options: str) -> Iterator[tuple[str, Path]]:
+    """Serve the unedited manifest of `init` after autotuning, and yield the URL of predictions and the manifest."""
     folder = paths[0].parent
     with fresh_profiles() as scratch:
         manifest = scratch / "ensemble.yaml"
-        command = [sys.executable, *CLI, "init", *paths, "--name", "churn"]
+        command = [sys.executable, *CLI, "init", *paths, "--name", "churn", *options]
         manifest.write_bytes(subprocess.check_output(command, cwd=scratch))
         port = free_port()
         arguments = [*CLI, "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
         with closing(Server(arguments, {})) as server:
             url = f"http://127.0.0.1:{port}/v1/models/churn:predict"
             server.first_answer(build_requests(url, folder, 1), 900)
-            yield url
+            yield url, manifest
 
 
 @contextmanager
@@ -201,7 +201,8 @@ def measure_workload(workload: Workload, installation: Mapping[str, str], effort
     progress(f"profiling and starting the ensemble {workload.name}")
     rows = []
     with ExitStack() as servers:
-        urls = {OURS: servers.enter_context(serve_ensemble(paths))}
+        our_url, _ = servers.enter_context(serve_ensemble(paths))
+        urls = {OURS: our_url}
         for traffic in workload.traffic:
             targets = {OURS: build_requests(urls[OURS], folder, traffic.records)}
             for peer in traffic.peers:

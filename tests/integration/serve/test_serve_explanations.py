@@ -25,6 +25,9 @@ class Model:
     inputs = {{"x": ("FP32", [4])}}
     outputs = {{"y": ("FP32", [1])}}
 
+    def load(self, *arguments):
+        pass
+
     def predict(self, inputs):
         x = inputs["x"]
         gate = pathlib.Path({gate!r})

@@ -15,8 +15,7 @@ from support.sample_transforms import declare
 from support.testbed.processes import free_ports
 
 COLUMNS = {"age": "Integer", "power kw": "Float", "paperless": "Boolean", "time": "Float"}
-RECORD = {"age": 40, "power kw": None, "paperless": True, "time": 0.5}
-FILLED = RECORD | {"power kw": 2.0}
+RECORD = {"age": 40, "power kw": 2.0, "paperless": True, "time": 0.5}
 TENSOR = {"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [40, 2, 1, 0.5]}
 V1, V2 = "/v1/models/ensemble:predict", "/v2/models/ensemble/infer"
 
@@ -41,7 +40,7 @@ def stop_and_read(server, tmp_path):
 
 
 def build_columns(client, **ids):
-    arrays = {name: np.full(2, float(value)) for name, value in FILLED.items()} | ids
+    arrays = {name: np.full(2, float(value)) for name, value in RECORD.items()} | ids
     tensors = []
     for name, values in arrays.items():
         tensor = client.InferInput(name, [2], tritonclient.utils.np_to_triton_dtype(values.dtype))
@@ -51,7 +50,7 @@ def build_columns(client, **ids):
 
 def test_every_route_logs_the_id_of_the_body_or_the_header(serve, logging_config, tmp_path):
     server = serve(logging_config)
-    bodies = {V1: {"instances": [FILLED]}, V2: {"inputs": [TENSOR]}, "/invocations": {"dataframe_records": [FILLED]}}
+    bodies = {V1: {"instances": [RECORD]}, V2: {"inputs": [TENSOR]}, "/invocations": {"dataframe_records": [RECORD]}}
     sent = []
     for path, body in bodies.items():
         for lane, headers in {"fast": {}, "aiohttp": {"Content-Encoding": "identity"}}.items():
@@ -59,12 +58,12 @@ def test_every_route_logs_the_id_of_the_body_or_the_header(serve, logging_config
             headers = headers | {"X-Request-Id": sent[-1].encode()}
             assert post(server, path, headers, json=body | {"id": sent[-2]})["id"] == sent[-2]
             assert post(server, path, headers, json=body)["id"] == sent[-1]
-    post(server, V1, json={"instances": [FILLED], "id": 17})
+    post(server, V1, json={"instances": [RECORD], "id": 17})
     post(
         server,
         "/invocations",
         {"Content-Type": "text/csv", "X-Request-Id": "csv"},
-        data=pd.DataFrame([FILLED]).to_csv(),
+        data=pd.DataFrame([RECORD]).to_csv(),
     )
     with tritonclient.grpc.InferenceServerClient(f"127.0.0.1:{logging_config['serving']['grpcPort']}") as client:
         client.infer("ensemble", build_columns(tritonclient.grpc), headers={"x-request-id": "grpc"})
@@ -79,7 +78,7 @@ def test_id_column_identifies_each_row(serve, logging_config, tmp_path, has_tran
     if has_transform:
         logging_config["transforms"] = [declare("Identity", batched=True)]
     server = serve(logging_config)
-    records = [FILLED | {"customer": "a"}, FILLED, FILLED | {"customer": 7}]
+    records = [RECORD | {"customer": "a"}, RECORD, RECORD | {"customer": 7}]
     for _ in range(2):  # the second request finds its match in the cache
         post(server, V1, json={"instances": records, "id": "batch"})
     post(
@@ -114,12 +113,14 @@ def test_wrong_number_of_ids_is_rejected(serve, logging_config):
 
 def test_log_has_the_columns_of_the_client_beside_the_released_ones(serve, logging_config, tmp_path):
     server = serve(logging_config)
-    post(server, V1, json={"instances": [RECORD, FILLED | {"age": 41, "paperless": False}]})
+    rows = np.array([[40, np.nan, 1, 0.5], [41, 2, 0, 0.5]], np.float32)
+    tensor = tritonclient.http.InferInput("x", rows.shape, "FP32").set_data_from_numpy(rows)
+    server.client().infer("ensemble", [tensor])
 
     log = stop_and_read(server, tmp_path)
 
     named = log[["age", "power kw", "paperless", "input_x.time"]]
     assert named.dtypes.astype(str).tolist() == ["int64", "float32", "bool", "float32"]
-    np.testing.assert_array_equal(named.to_numpy(float), [[40, np.nan, 1, 0.5], [41, 2, 0, 0.5]])
+    np.testing.assert_array_equal(named.to_numpy(float), rows)
     np.testing.assert_array_equal(np.stack(log["input_x"]), named.to_numpy(float))
     assert log["time"].dt.tz is not None

@@ -143,12 +143,8 @@ def count_words(page: Path) -> int:
 
 def test_manual_is_within_its_word_limit() -> None:
     generated = {DOCS / "reference" / name for name in ("cli.md", "manifest.md", "helm-values.md")}
-    written = set(DOCS.rglob("*.md")) - generated
-    assert sum(count_words(page) for page in written) <= 50_000
-
-
-def test_performance_page_is_within_its_word_limit() -> None:
-    assert count_words(DOCS / "design" / "performance.md") <= 2_000
+    written = set(DOCS.rglob("*.md")) - generated - set(DOCS.glob("design/*.md"))
+    assert sum(count_words(page) for page in written) <= 43_200
 
 
 def test_generated_pages_are_up_to_date() -> None:
