@@ -92,6 +92,10 @@ class VersionTable:
         self._document = allocator.bytes(_TABLE_BYTES)
         self._versions = Versions(LiveVersion(0, None, config, (0,) * len(config.members)))
 
+    def set_first_models(self, models: Mapping[str, FetchedModel]) -> None:
+        """Give version 0 its files, in a runtime that publishes no version. Call this before any process is forked."""
+        self._versions = Versions(replace(self._versions.current, models=models))
+
     def read(self) -> Versions:
         """Return the latest snapshot."""
         while self._versions.sequence < self.sequence[0]:

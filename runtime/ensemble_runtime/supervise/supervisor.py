@@ -201,7 +201,9 @@ class Supervisor:
         """Whether some member has no worker now."""
         self._stopping, self._kill_at = False, 0.0
         arena.starting[0] = 1
-        if updater is not None:
+        if updater is None:
+            arena.versions.set_first_models(models)
+        else:
             updater.attach(arena, self.doorbells, models, listeners.close)
 
     @property

@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -67,7 +67,8 @@ def serve_with_mlflow(folder, environment):
             wait_for(is_ready, "MLflow", 300)
             yield url
         finally:
-            os.killpg(server.pid, signal.SIGKILL)  # it runs uvicorn through a shell
+            with suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)  # it runs uvicorn through a shell
 
 
 def list_bodies(rows):
@@ -95,7 +96,10 @@ def test_responses_equal_those_of_mlflow(tmp_path, kind, setting):
     rows.to_csv(tmp_path / "rows.csv", index=False)
     programs = provide_mlflow_server()
     environment = os.environ | {"MLFLOW_DISABLE_TELEMETRY": "true", "MLFLOW_MODEL_CATALOG_URI": ""}
-    environment["PATH"] = f"{programs}{os.pathsep}{environment['PATH']}"
+    # MLflow starts `uvicorn` from the PATH, and the checkout's own script would not find MLflow.
+    (tmp_path / "uvicorn").write_text(f'#!/bin/sh\nexec {programs / "python"} -m uvicorn "$@"\n')
+    (tmp_path / "uvicorn").chmod(0o755)
+    environment["PATH"] = f"{tmp_path}{os.pathsep}{environment['PATH']}"
     run(programs / "python", "-c", SAVE_MODEL, kind, cwd=tmp_path, env=environment)
 
     workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path)
