@@ -114,10 +114,12 @@ nav:
       - design/architecture.md
       - design/life-of-a-request.md
       - design/planner.md
+      - design/reconcile.md
       - design/operator.md
       - design/inventory.md
       - design/model-fusion.md
       - design/partitioning.md
+      - design/papers.md
       - design/failure-modes.md
       - design/security.md
       - design/performance.md
