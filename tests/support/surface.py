@@ -232,7 +232,7 @@ def _metrics() -> Iterator[Line]:
     from ensemble_runtime.gateway.telemetry.counters import RequestCounters
     from ensemble_runtime.gateway.telemetry.prometheus import EnsembleCollector
 
-    config = SimpleNamespace(name="", version="", serving=SimpleNamespace(prediction_log=True))
+    config = SimpleNamespace(name="", version="", serving=SimpleNamespace(prediction_log=True), explanation=True)
     pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=_build_health)
     client: Any = SimpleNamespace(name="client", requests=0, in_flight=0)
     counters = RequestCounters(["member"])

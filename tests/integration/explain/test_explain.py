@@ -61,7 +61,7 @@ def assert_agrees(explanation, exact, unused):
     assert explanation["base_value"] + sum(values.values()) == pytest.approx(explanation["prediction"], abs=1e-6)
     assert values.keys() == exact["values"].keys()
     for name, value in exact["values"].items():
-        assert abs(values[name] - value) <= errors[name] + 1e-6, name
+        assert abs(values[name] - value) <= 2 * errors[name] + 1e-6, name  # a confidence interval of 95%
     assert values[unused] == pytest.approx(0, abs=1e-7)
     assert max(map(abs, values.values())) > 5 * np.median(list(errors.values()))  # the errors are not vacuous
 

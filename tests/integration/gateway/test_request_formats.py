@@ -128,7 +128,7 @@ def test_v1_rejects_invalid_requests(served: Any) -> None:
 
 
 def test_not_found_names_the_inference_url(served: Any) -> None:
-    for path in ("/invocations", "/predictions/digits", "/v1/models/digits:explain", "/v1/models/other:predict"):
+    for path in ("/predict", "/predictions/digits", "/v1/models/digits:classify", "/v1/models/other:predict"):
         assert INFER in get_error(served.post(b"{}", path=path), 404)
 
 
@@ -181,7 +181,7 @@ def test_invalid_columns_are_named(table: Any) -> None:
     for inputs, term in [
         ([age], "missing columns: fare_paid, alone"),
         ([age, age, fare, alone], "'age' is given twice"),
-        ([age, make_column("fare_paid", "BYTES", "2"), alone], "'fare_paid': got text"),
+        ([age, make_column("fare_paid", "BYTES", "two"), alone], "'fare_paid': got text"),
         ([age, make_column("fare_paid", "FP64", 2, 3), alone], "'fare_paid': got 2 rows"),
         ([age, make_tensor("fare_paid", "FP64", 1, 2, data=[2, 3]), alone], "'fare_paid': got 2 values per row"),
         ([age, fare | {"datatype": "double"}, alone], "inputs[1].datatype"),

@@ -250,7 +250,14 @@ WRONG = [
     ("note", "a" * 65),
     ("city", "a\0"),
 ]
-WRONG_IN_JSON = [("price", "high"), ("price", "1.5"), ("price", {}), ("member", "yes"), ("note", 7), ("city", {"a": 1})]
+WRONG_IN_JSON = [
+    ("price", "high"),
+    ("price", "1,5"),
+    ("price", {}),
+    ("member", "yes"),
+    ("note", 7.5),
+    ("city", {"a": 1}),
+]
 
 
 @pytest.mark.parametrize("send", SENDERS)

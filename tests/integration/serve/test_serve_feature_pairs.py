@@ -250,7 +250,8 @@ def check_explanation(traffic: Traffic) -> None:
     exact = explain_exactly(lambda rows: compute_expected(traffic.used, rows)["y"][:, element], ROWS[0], BACKGROUND)
     assert element == traffic.expected["y"][0].argmax()
     errors = np.abs(list(explanation["values"].values()) - exact)
-    assert (errors <= np.add(list(explanation["standard_errors"].values()), traffic.tolerance)).all()
+    standard_errors = np.array(list(explanation["standard_errors"].values()))
+    assert (errors <= 2 * standard_errors + traffic.tolerance).all()  # a confidence interval of 95%
     assert explanation["base_value"] == pytest.approx(
         traffic.expected["y"][1:21, element].mean(), abs=traffic.tolerance
     )

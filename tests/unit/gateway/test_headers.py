@@ -57,7 +57,7 @@ TRACE = {"traceparent": "00-" + "1" * 32 + "-" + "2" * 16 + "-01", "tracestate":
 
 def test_cache_key_excludes_trace_headers(parser: HeaderParser) -> None:
     plain = parser.parse(head("X: 1"))
-    assert plain is not None and plain.trace is None
+    assert plain is not None and plain.identifiers is None
     for number in range(3):
         trace = TRACE | {"tracestate": f"a={number}"}
         traced = parser.parse(
@@ -69,7 +69,7 @@ def test_cache_key_excludes_trace_headers(parser: HeaderParser) -> None:
 
 def test_repeated_trace_headers_are_joined(parser: HeaderParser) -> None:
     found = parser.parse(head("tracestate: a=1", "tracestate: b=2"))
-    assert found is not None and found.trace == {"tracestate": "a=1,b=2"}
+    assert found is not None and found.identifiers == {"tracestate": "a=1,b=2"}
 
 
 @given(
@@ -79,7 +79,7 @@ def test_trace_headers_never_make_invalid_headers_valid(fields: list[str]) -> No
     parser = HeaderParser(TARGETS, 1000)
     traced = parser.parse(head("Y: 1", *fields))
     others = [field for field in fields if not field.startswith("trace")]
-    assert traced is None or parser.parse(head("Y: 1", *others)) == replace(traced, trace=None)
+    assert traced is None or parser.parse(head("Y: 1", *others)) == replace(traced, identifiers=None)
 
 
 @pytest.mark.parametrize(

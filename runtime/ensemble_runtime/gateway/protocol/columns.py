@@ -206,10 +206,14 @@ def _read_field(
 
 
 def _parse_number_texts(field: Field) -> Field:
-    """Return a JSON column with numbers in place of the strings that spell them."""
-    if not isinstance(field.data, list) or field.width != 1 or str not in map(type, field.data):
+    """Return a JSON field with numbers in place of the strings that spell them."""
+    try:
+        values = flatten(field.data)
+    except ValueError:  # it is deferred, and so holds only numbers, or its decoding will report the fault
         return field
-    values = [parse_number_text(value) for value in field.data]
+    if str not in map(type, values):
+        return field
+    values = [parse_number_text(value) for value in values]
     datatype = Datatype.BYTES if str in map(type, values) else None
     return replace(field, datatype=datatype, data=values)
 
