@@ -76,6 +76,13 @@ def oci_manifest(files: Mapping[str, bytes]) -> bytes:
     return json.dumps({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": layers}).encode()
 
 
+@dataclass(frozen=True)
+class ReceivedRequest:
+    method: str
+    path: str
+    body: bytes
+
+
 @dataclass
 class ScriptedServer:
     """A loopback HTTP server."""
@@ -85,6 +92,8 @@ class ScriptedServer:
     host: str = ""
     authorizations: list[str | None] = field(default_factory=list)
     """The Authorization header of each request."""
+    requests: list[ReceivedRequest] = field(default_factory=list)
+    """While `respond` runs, the last one is the current one."""
 
 
 @contextlib.contextmanager
@@ -93,6 +102,8 @@ def scripted_server(respond: Callable[[str, str | None], Reply]) -> Iterator[Scr
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
+            content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            state.requests.append(ReceivedRequest(self.command, self.path, content))
             state.authorizations.append(self.headers["Authorization"])
             status, headers, body = state.respond(self.path, self.headers["Authorization"])
             self.send_response(status)
@@ -100,7 +111,9 @@ def scripted_server(respond: Callable[[str, str | None], Reply]) -> Iterator[Scr
                 self.send_header(name, value)
             self.end_headers()
             with contextlib.suppress(ConnectionError):
-                self.wfile.write(body)
+                self.wfile.write(b"" if self.command == "HEAD" else body)
+
+        do_HEAD = do_POST = do_PUT = do_GET  # noqa: N815
 
         def log_message(self, *_: object) -> None: ...
 

@@ -1,7 +1,6 @@
 """Uploads files to an OCI registry.
 
-Each bundle is an artifact of its own, so a member keeps its URI while others change. ORAS runs the credential helpers
-and obtains tokens. Its upload methods are not used: they read a whole file into memory, and never renew a token.
+Each bundle is an artifact of its own, so a member keeps its URI while others change.
 """
 
 from __future__ import annotations
@@ -15,19 +14,17 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import urljoin, urlsplit
 
-import oras.defaults
 import requests
 import urllib3
-from oras.auth import TokenAuth
-from oras.auth.utils import parse_auth_header
 
+from ensemble_runtime.storage.oci_auth import FORM_HEADERS, Authenticator, TokenError, TokenRequest
 from ensemble_runtime.util import registry_logins
 from ensemble_runtime.util.filesystems import StorageError, storage_errors
 from ensemblectl.push.files import Bundle, LocalFile, Progress
 
 _CONFIG = b"{}"
 _CONFIG_DIGEST = f"sha256:{hashlib.sha256(_CONFIG).hexdigest()}"
-_MANIFEST_TYPE = oras.defaults.default_manifest_media_type
+_MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _IMAGE_TYPES = (
     _MANIFEST_TYPE,
     "application/vnd.oci.image.index.v1+json",
@@ -35,6 +32,9 @@ _IMAGE_TYPES = (
     "application/vnd.docker.distribution.manifest.list.v2+json",
 )
 _ACCEPT_IMAGES = {"Accept": ", ".join(_IMAGE_TYPES)}
+_UPLOADS = "blobs/uploads/"
+_DENIED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+_MAX_RESPONSE_BYTES = 2**22
 _TIMEOUT_SECONDS = (60, 600)
 """For sending, and for the response. A registry may copy a large blob before it responds."""
 _RETRIES = urllib3.Retry(
@@ -71,36 +71,27 @@ class _Adapter(requests.adapters.HTTPAdapter):
         return super().send(request, *args, **options)
 
 
-class _Login(TokenAuth):  # type: ignore[misc]  # ORAS has no type annotations
-    """The user's login for one registry."""
+@dataclass(frozen=True)
+class _Response:
+    """A response whose body has been read, up to a limit."""
 
-    def __init__(self, host: str, session: requests.Session) -> None:
-        super().__init__()
-        self.session = session
-        self._tls_verify = True
-        self._host = host
-        self._basic_auth = registry_logins.find_credentials(host).removeprefix("Basic ")
-        key = "https://index.docker.io/v1/" if host == registry_logins.DOCKER_HUB else host
-        for text in registry_logins.read_configurations().values():
-            if not self._basic_auth:
-                self._auth_config = json.loads(text)
-                self._load_auth(key)  # runs a credential helper
+    http: requests.Response
+    body: bytes
 
-    def authorize(self, challenge: str) -> str:
-        """Return the Authorization header for a Basic or Bearer challenge; it is empty if there is none."""
-        if not challenge.lower().startswith("bearer"):
-            return f"Basic {self._basic_auth}" if self._basic_auth else ""
-        parameters = parse_auth_header(challenge)
-        if not registry_logins.is_safe_token_service(self._host, parameters.realm or ""):
-            raise StorageError(f"oci://{self._host}: the registry names no HTTPS token service; check the host")
-        token = self.request_token(parameters)
-        return f"Bearer {token}" if token else ""
+    @property
+    def status(self) -> int:
+        return self.http.status_code
 
 
 class Repository:
     """A repository of a registry, accessed with the login of Docker, Podman or Buildah."""
 
     def __init__(self, uri: str) -> None:
+        """Log in, if the registry demands it.
+
+        Raises:
+            StorageError: The registry is unreachable, or its token service rejects the login.
+        """
         self._uri = uri
         self._host, _, name = uri.removeprefix("oci://").partition("/")
         host = registry_logins.resolve_host(self._host)
@@ -111,8 +102,9 @@ class Repository:
         self._session.mount("http://", _Adapter(max_retries=_RETRIES))
         self._session.mount("https://", _Adapter(max_retries=_RETRIES))
         self._authorization = ""
-        with storage_errors(uri):
-            self._login = _Login(host, self._session)
+        self._authenticator = Authenticator(host, name, self._send_token_request, for_push=True)
+        # Docker logs in here too. In a repository, a registry may reject an anonymous client without a challenge.
+        self._send_with_login("GET", "/v2/", {})
 
     def store(self, bundle: Bundle, progress: Progress) -> str:
         """Upload the files that are missing, and return the URI of the main one."""
@@ -121,69 +113,110 @@ class Repository:
         for file in bundle.files:
             self._store_blob(f"sha256:{file.sha256}", _FileBody(file, progress))
         tagged = f"manifests/files-{digest}"  # registries delete untagged artifacts as garbage
-        if not self._request("HEAD", tagged, {"Accept": _MANIFEST_TYPE}).ok:
+        if not self._is_stored(tagged, {"Accept": _MANIFEST_TYPE}):
             self._store_blob(_CONFIG_DIGEST, _CONFIG)
             self._request("PUT", tagged, {"Content-Type": _MANIFEST_TYPE}, manifest)
         return f"{self._uri}@sha256:{digest}/{bundle.files[0].name}"
 
     def find_image(self, tag: str) -> str | None:
         """Return the digest of the container image with a tag, or None if there is none."""
-        if not self._request("HEAD", f"manifests/{tag}", _ACCEPT_IMAGES).ok:
+        if not self._is_stored(f"manifests/{tag}", _ACCEPT_IMAGES):
             return None
         manifest = self._request("GET", f"manifests/{tag}", _ACCEPT_IMAGES)
-        return f"sha256:{hashlib.sha256(manifest.content).hexdigest()}"
+        return f"sha256:{hashlib.sha256(manifest.body).hexdigest()}"
 
     def tag_image(self, digest: str, tag: str) -> None:
         """Add a tag to a container image."""
         manifest = self._request("GET", f"manifests/{digest}", _ACCEPT_IMAGES)
-        media_type = manifest.headers.get("Content-Type", _MANIFEST_TYPE)
-        self._request("PUT", f"manifests/{tag}", {"Content-Type": media_type}, manifest.content)
+        media_type = manifest.http.headers.get("Content-Type", _MANIFEST_TYPE)
+        self._request("PUT", f"manifests/{tag}", {"Content-Type": media_type}, manifest.body)
 
     def _store_blob(self, digest: str, body: bytes | _FileBody) -> None:
-        if self._request("HEAD", f"blobs/{digest}", {}).ok:
+        if self._is_stored(f"blobs/{digest}", {}):
             return
         if isinstance(body, _FileBody) and len(body) == 0:  # requests would not read it, and so not verify it
             body = b"".join(body)
-        started = self._request("POST", "blobs/uploads/", {})
+        started = self._request("POST", _UPLOADS, {}).http
         location = urljoin(started.url, started.headers.get("Location", ""))
         separator = "&" if "?" in location else "?"
         headers = {"Content-Type": "application/octet-stream"}
         self._request("PUT", f"{location}{separator}digest={digest}", headers, body)
 
-    def _request(self, method: str, path: str, headers: Mapping[str, str], body: Any = None) -> requests.Response:
-        """Send a request, and log in if the registry demands it. Only HEAD may return an error status, 404."""
-        url = urljoin(self._url, path)
-        is_registry = urlsplit(url)[:2] == urlsplit(self._url)[:2]  # an upload may go to a storage service
+    def _is_stored(self, path: str, headers: Mapping[str, str]) -> bool:
+        response = self._send_with_login("HEAD", path, headers)
+        if response.status == HTTPStatus.NOT_FOUND:
+            return False
+        # A web server or a login page returns 200 for any path, which does not show that a file is stored.
+        is_page = response.http.headers.get("Content-Type", "").startswith("text/html")
+        if response.http.ok and not is_page:
+            return True
+        if HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            # A response to HEAD has no body. Starting an upload either fails with the registry's reason, or shows
+            # that the registry only denies reading a repository that does not exist yet.
+            self._request("POST", _UPLOADS, {})
+            if response.status in _DENIED:
+                return False
+        raise self._explain_rejection(response)
 
-        def send() -> requests.Response:
-            login = {"Authorization": self._authorization} if is_registry and self._authorization else {}
-            return self._session.request(method, url, headers={**headers, **login}, data=body)
-
-        try:
-            response = send()
-            if is_registry and response.status_code == HTTPStatus.UNAUTHORIZED and not response.history:
-                self._authorization = self._login.authorize(response.headers.get("WWW-Authenticate", ""))
-                response = send()
-        except requests.RequestException as error:
-            raise StorageError(f"{self._uri}: {_describe_network_error(error)}") from error
-        self._check_response(method, response)
+    def _request(self, method: str, path: str, headers: Mapping[str, str], body: Any = None) -> _Response:
+        """Send a request that has to succeed."""
+        response = self._send_with_login(method, path, headers, body)
+        expected = (HTTPStatus.OK,) if method == "GET" else (HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
+        if response.status not in expected:
+            raise self._explain_rejection(response)
         return response
 
-    def _check_response(self, method: str, response: requests.Response) -> None:
-        if method == "HEAD":
-            # A web server or a login page returns 200 for any path, which does not show that a file is stored.
-            is_page = response.headers.get("Content-Type", "").startswith("text/html")
-            is_expected = response.status_code == HTTPStatus.NOT_FOUND or (response.ok and not is_page)
-        elif method == "GET":
-            is_expected = response.status_code == HTTPStatus.OK
+    def _send_with_login(self, method: str, path: str, headers: Mapping[str, str], body: Any = None) -> _Response:
+        """Send a request, and repeat it with a new token if the registry demands one."""
+        url = urljoin(self._url, path)
+        is_registry = urlsplit(url)[:2] == urlsplit(self._url)[:2]  # an upload may go to a storage service
+        response = self._send(method, url, self._authorization if is_registry else "", headers, body)
+        is_challenge = is_registry and response.status == HTTPStatus.UNAUTHORIZED and not response.http.history
+        if not is_challenge:
+            return response
+        with storage_errors(self._uri):
+            try:
+                self._authorization = self._authenticator.authorize(response.http.headers.get("WWW-Authenticate", ""))
+            except TokenError as error:
+                raise StorageError(f"{self._uri}: {error}") from None
+        return self._send(method, url, self._authorization, headers, body)
+
+    def _send_token_request(self, request: TokenRequest) -> bytes:
+        if request.form is None:
+            response = self._send("GET", request.url, request.authorization, {})
         else:
-            is_expected = response.status_code in (HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
-        if is_expected:
-            return
-        remedy = "check that the repository exists and accepts OCI artifacts"
-        if response.status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            response = self._send("POST", request.url, "", FORM_HEADERS, request.form, allow_redirects=False)
+        if response.status != HTTPStatus.OK:
+            raise self._explain_rejection(response, is_token_service=True)
+        return response.body
+
+    def _send(
+        self, method: str, url: str, authorization: str, headers: Mapping[str, str], body: Any = None, **options: Any
+    ) -> _Response:
+        if authorization:
+            headers = {**headers, "Authorization": authorization}
+        content = b""
+        try:
+            with self._session.request(method, url, headers=headers, data=body, stream=True, **options) as response:
+                for block in response.iter_content(2**16):
+                    content += block
+                    if len(content) > _MAX_RESPONSE_BYTES:
+                        raise StorageError(f"{self._uri}: got a response of over 4 MiB; check the host")
+        except requests.RequestException as error:
+            raise StorageError(f"{self._uri}: {_describe_network_error(error)}") from error
+        return _Response(response, content)
+
+    def _explain_rejection(self, response: _Response, *, is_token_service: bool = False) -> StorageError:
+        reason = self._authenticator.quote_reason(response.body)
+        if reason and response.status == HTTPStatus.FORBIDDEN:  # a quota or a policy, as often as a permission
+            remedy = f"correct that, or run `docker login {self._host}` as a user who may push to it"
+        elif is_token_service or response.status in _DENIED:
             remedy = f"run `docker login {self._host}` as a user who may push to it"
-        raise StorageError(f"{self._uri}: the registry returned {response.status_code} {response.reason}; {remedy}")
+        else:
+            remedy = "check that the repository exists and accepts OCI artifacts"
+        server = "the registry's token service" if is_token_service else "the registry"
+        status = f"{response.status} {response.http.reason}"
+        return StorageError(f"{self._uri}: {server} returned {status}{reason}; {remedy}")
 
 
 def _describe_network_error(error: requests.RequestException) -> str:
@@ -201,12 +234,12 @@ def _build_manifest(bundle: Bundle) -> bytes:
     """Return an OCI manifest in the layout of `oras push`. It has no timestamp, so its digest is reproducible."""
     layers = [
         {
-            "mediaType": oras.defaults.default_blob_media_type,
+            "mediaType": "application/vnd.oci.image.layer.v1.tar",
             "digest": f"sha256:{file.sha256}",
             "size": file.size,
-            "annotations": {oras.defaults.annotation_title: file.name},
+            "annotations": {"org.opencontainers.image.title": file.name},
         }
         for file in bundle.files
     ]
-    config = {"mediaType": oras.defaults.unknown_config_media_type, "digest": _CONFIG_DIGEST, "size": len(_CONFIG)}
+    config = {"mediaType": "application/vnd.unknown.config.v1+json", "digest": _CONFIG_DIGEST, "size": len(_CONFIG)}
     return json.dumps({"schemaVersion": 2, "mediaType": _MANIFEST_TYPE, "config": config, "layers": layers}).encode()

@@ -37,6 +37,7 @@ _PRIVATE_REPOSITORY = "the repository is private, or does not exist"
 """Hugging Face does not distinguish the two cases for unauthorised clients."""
 _PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
 _MAX_DOCUMENT_BYTES = 2**22
+_MAX_ERROR_BYTES = 2**16
 _MODEL_SUFFIXES = (".onnx", ".pt2", ".pt")
 _STORE_ERRORS: dict[type, str] = {
     PermissionError: "access denied by the object store",
@@ -63,6 +64,8 @@ class HttpStatusError(ModelUnavailableError):
     """The server's status code."""
     challenge = ""
     """The WWW-Authenticate header."""
+    body = b""
+    """The start of the response's body, if that is JSON. It may hold secrets."""
 
 
 def read_document(file: Readable, where: str) -> bytes:
@@ -182,14 +185,16 @@ def _back_off(where: str, reason: str, seconds: float) -> None:
 class HttpFile:
     """A file that is read once from start to end, resuming with range requests when the connection breaks."""
 
-    def __init__(self, uri: str, authorization: str | None, headers: Mapping[str, str], where: str) -> None:
+    def __init__(
+        self, uri: str, authorization: str | None, headers: Mapping[str, str], where: str, body: bytes | None
+    ) -> None:
         """Send the first request; see `open_http`.
 
         Raises:
             ModelUnavailableError: The server rejects the request.
             urllib3.exceptions.HTTPError: The server is unreachable, or does not respond.
         """
-        self._where, self._headers = where, headers
+        self._where, self._headers, self._body = where, headers, body
         self._url, own = _split_credentials(uri)
         self._credentials = (
             (own or _find_mlflow_credentials(self._url)) if authorization is None else authorization or None
@@ -264,6 +269,7 @@ class HttpFile:
             connect=0,  # if no connection is accepted, the address is probably wrong
             other=0,
             redirect=_MAX_REDIRECTS,
+            allowed_methods=None,  # the only POST requests a token, and can be repeated
             status_forcelist=_RETRY_STATUSES,
             raise_on_redirect=False,
             raise_on_status=False,
@@ -272,8 +278,10 @@ class HttpFile:
         retries.where = self._where
         retries.retry_after_max = 2**31  # a long Retry-After is rejected, not capped
         response = _Router(self._url, self._credentials).request(
-            "GET",
+            "GET" if self._body is None else "POST",
             self._url,
+            body=self._body,
+            redirect=self._body is None,  # a body may hold credentials
             headers={**self._headers, **headers},
             retries=retries,
             timeout=READ_TIMEOUT_SECONDS,
@@ -283,7 +291,7 @@ class HttpFile:
         )
         if response.status in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
             return response
-        response.close()
+        body = _read_error_body(response)
         text = f"model {self._where}: the server returned {response.status} {' '.join(str(response.reason).split())}"
         if response.status < HTTPStatus.MULTIPLE_CHOICES:
             text += ": the response has no file"
@@ -291,7 +299,16 @@ class HttpFile:
             text += f"; {_PRIVATE_REPOSITORY}; use hf:// with a token in HF_TOKEN"
         error = HttpStatusError(text)
         error.status, error.challenge = response.status, response.headers.get("WWW-Authenticate", "")
+        error.body = body
         raise error
+
+
+def _read_error_body(response: BaseHTTPResponse) -> bytes:
+    """Return the start of a JSON body, and close the response."""
+    with contextlib.closing(response), contextlib.suppress(HTTPError):
+        if "json" in response.headers.get("Content-Type", ""):
+            return response.read(_MAX_ERROR_BYTES)
+    return b""
 
 
 class _Router(urllib3.PoolManager):
@@ -355,7 +372,11 @@ def _get_validator(headers: Mapping[str, str]) -> str | None:
 
 @contextlib.contextmanager
 def open_http(
-    uri: str, authorization: str | None = None, headers: Mapping[str, str] | None = None, where: str = ""
+    uri: str,
+    authorization: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    where: str = "",
+    body: bytes | None = None,
 ) -> Iterator[HttpFile]:
     """Open an HTTP(S) URL, and translate urllib3's errors, whose messages contain the query.
 
@@ -365,10 +386,11 @@ def open_http(
             it comes from the URL, or from MLflow's environment variables.
         headers: Other request headers.
         where: The name in error messages; by default the redacted URL.
+        body: With it, the method is POST, and a redirect is an error.
     """
     where = where or redact_uri(uri)
     try:
-        with contextlib.closing(HttpFile(uri, authorization, headers or {}, where)) as file:
+        with contextlib.closing(HttpFile(uri, authorization, headers or {}, where, body)) as file:
             yield file
     except (HTTPError, ValueError) as error:
         cause: BaseException = (error.reason or error) if isinstance(error, MaxRetryError) else error

@@ -10,7 +10,6 @@ import contextlib
 import hashlib
 import json
 import re
-import urllib.parse
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,13 +21,8 @@ from ensemble_runtime.config.formats import MAGIC_BYTES
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.storage.archives import ArchivedFile, read_archive
 from ensemble_runtime.storage.download import HttpFile, HttpStatusError, Readable, open_http, read_document, redact_uri
-from ensemble_runtime.util.registry_logins import (
-    REPOSITORY_PATTERN,
-    find_credentials,
-    is_plain_http,
-    is_safe_token_service,
-    resolve_host,
-)
+from ensemble_runtime.storage.oci_auth import FORM_HEADERS, Authenticator, TokenError, TokenRequest
+from ensemble_runtime.util.registry_logins import REPOSITORY_PATTERN, is_plain_http, resolve_host
 
 _DIGEST = r"sha256:[0-9a-f]{64}"
 _URI = re.compile(
@@ -90,6 +84,7 @@ class Artifact:
         self._host, repository = resolve_host(parts["host"]), parts["repository"]
         self._origin = f"{'http' if is_plain_http(self._host) else 'https'}://{self._host}"
         self._repository, self._authorization = repository, ""
+        self._authenticator = Authenticator(self._host, repository, self._send_token_request, for_push=False)
         self._login_remedy = f"check the repository, and the entry for {parts['host']} in the Docker configuration"
         self.file: str | None = parts["file"]
         """The file that the URI names, if any."""
@@ -199,36 +194,29 @@ class Artifact:
                     self._authorization = self._authenticate(error.challenge)
                     file = stack.enter_context(open_http(url, self._authorization, headers, self._where))
             except HttpStatusError as error:
-                is_denied = error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-                remedy = self._login_remedy if is_denied else "check the repository and the tag"
-                raise ModelUnavailableError(f"{error}; {remedy}") from None
+                raise self._explain_rejection(error) from None
             file.authenticate = self._authenticate
             yield file
 
     def _authenticate(self, challenge: str) -> str:
-        """Return the Authorization header that answers a Basic or Bearer challenge."""
-        scheme, _, rest = challenge.partition(" ")
-        credentials = find_credentials(self._host)
-        if scheme.lower() != "bearer":
-            return credentials
-        parameters = dict(re.findall(r'(\w+)="([^"]*)"', rest))
-        realm = urllib.parse.urlsplit(parameters.get("realm", ""))
-        if not is_safe_token_service(self._host, realm.geturl()):
-            raise self._error("the registry names no HTTPS token service; check the host")
-        # The registry chooses the token service, and receives the token. So the service gets credentials only if the
-        # user has stored the same ones for both hosts.
-        if credentials and credentials != find_credentials(realm.netloc):
-            credentials = ""
-            self._login_remedy = f"tokens come from {realm.netloc[:100]}; store the same credentials for that host"
-        query = {"service": parameters.get("service", ""), "scope": f"repository:{self._repository}:pull"}
-        url = realm._replace(query="&".join(filter(None, (realm.query, urllib.parse.urlencode(query))))).geturl()
-        with open_http(url, credentials, where=self._where) as file:
-            response = read_document(file, self._where)
-        with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            document = json.loads(response)
-            if re.fullmatch(r"[!-~]+", token := document.get("token") or document["access_token"]):
-                return f"Bearer {token}"
-        raise self._error("the registry's token service returned no token; check the host")
+        try:
+            return self._authenticator.authorize(challenge)
+        except TokenError as error:
+            raise self._error(str(error)) from None
+
+    def _send_token_request(self, request: TokenRequest) -> bytes:
+        headers = FORM_HEADERS if request.form else {}
+        with open_http(request.url, request.authorization, headers, self._where, request.form) as file:
+            return read_document(file, self._where)
+
+    def _explain_rejection(self, error: HttpStatusError) -> ModelUnavailableError:
+        if error.status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            remedy = "check the repository and the tag"
+        elif service := self._authenticator.untrusted_service:
+            remedy = f"tokens come from {service[:100]}; store the same credentials for that host"
+        else:
+            remedy = self._login_remedy
+        return ModelUnavailableError(f"{error}{self._authenticator.quote_reason(error.body)}; {remedy}")
 
     def _error(self, message: str) -> ModelUnavailableError:
         return ModelUnavailableError(f"model {self._where}: {message}")

@@ -16,7 +16,7 @@ EXTRAS = {
     "autogluon": ("autogluon",),
     "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
     "data": ("pandas", "pyarrow"),
-    "oci": ("oras",),
+    "oci": ("requests",),
     "operator": ("kopf",),
     "grpc": ("google", "grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),
