@@ -8,8 +8,8 @@ from typing import Protocol
 
 from rich.filesize import decimal
 
-from ensemble_runtime.util.filesystems import BUCKET_SCHEMES
-from ensemble_runtime.util.registry_logins import REPOSITORY_PATTERN, is_loopback
+from ensemble_runtime.util.filesystems import BUCKET_SCHEMES, storage_errors
+from ensemble_runtime.util.registry_logins import REPOSITORY_PATTERN, find_login, is_loopback
 from ensemblectl.messages import note, note_if_no_tty, progress, warn
 from ensemblectl.push.buckets import Bucket
 from ensemblectl.push.files import Bundle, LocalFile, Progress
@@ -17,6 +17,9 @@ from ensemblectl.push.files import Bundle, LocalFile, Progress
 _BUCKET = rf"(({'|'.join(BUCKET_SCHEMES)})://|abfss?://[\w-]+@)\w[\w.-]*"
 _FOLDER = r"/(?!\.+(/|$))[\w.=+@ -]+"
 _MAX_LENGTH = 512
+_PRIVATE_ECR = r"\d{12}\.dkr[.-]ecr(-fips)?\.[a-z0-9-]+\.(amazonaws\.com(\.cn)?|on\.aws)(:443)?"
+_ACCESS_TOKEN_USERS = ("AWS", "oauth2accesstoken", "_dcgcloud_token", "_token", "00000000-0000-0000-0000-000000000000")
+"""The user names with which the tools of AWS, Google Cloud and Azure log in for a few hours."""
 
 
 class _Store(Protocol):
@@ -41,6 +44,29 @@ def parse_destination(text: str) -> str:
             "without credentials, wildcards or a query"
         )
     return uri
+
+
+def warn_if_password_expires(destination: str, *, has_secret: bool) -> None:
+    """Warn if pods may depend on a short-lived password of a registry. Nothing renews the one in their Secret."""
+    if not destination.startswith("oci://"):
+        return
+    host = destination.split("/")[2]
+    if re.fullmatch(_PRIVATE_ECR, host):
+        warn(
+            "ECR's passwords expire after 12 hours, so pods that start later cannot download the files; push to a "
+            "bucket (s3://), which pods read with a workload identity"
+        )
+    elif has_secret and _has_temporary_login(host):
+        warn(
+            f"your login for {host} expires, so with a copy of it in --secret, later pods cannot download the files; "
+            "push to a bucket, which pods read with a workload identity, or give them a long-lived password"
+        )
+
+
+def _has_temporary_login(host: str) -> bool:
+    with storage_errors(f"oci://{host}"):
+        login = find_login(host)
+    return bool(login.identity_token or login.registry_token) or login.user in _ACCESS_TOKEN_USERS
 
 
 def upload_bundles(bundles: Iterable[Bundle], destination: str) -> dict[Bundle, str]:

@@ -27,7 +27,7 @@ from ensemblectl.push.cluster_manifest import (
     remove_local_settings,
     set_secret,
 )
-from ensemblectl.push.destination import parse_destination, upload_bundles
+from ensemblectl.push.destination import parse_destination, upload_bundles, warn_if_password_expires
 from ensemblectl.push.files import DATA_FIELDS, Bundle, collect_bundles, find_sources
 from ensemblectl.push.images.builder import parse_reference
 from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
@@ -60,6 +60,8 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
     remote_fields = [spell(field) for field, _ in find_sources(spec) if field not in bundles]
     if remote_fields:
         note(f"these files are remote, and stay where they are: {format_names(remote_fields)}")
+    if bundles:
+        warn_if_password_expires(destination, has_secret=secret is not None)
     if dry_run:
         _list_files(bundles)
     pin_environment(document, spec, destination, images, dry_run=dry_run)
@@ -69,7 +71,7 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
     uris = upload_bundles(bundles.values(), destination)
     for field, bundle in bundles.items():
         get_field(document, field).update(uri=uris[bundle], sha256=bundle.sha256)
-    _print_advice(document, bundles)
+    _print_advice(document, bundles, destination)
     sys.stdout.write(format_documents(resources))
 
 
@@ -120,10 +122,11 @@ def _list_files(bundles: Mapping[FieldPath, Bundle]) -> None:
     note("dry run: nothing was uploaded")
 
 
-def _print_advice(document: Object, bundles: Mapping[FieldPath, Bundle]) -> None:
+def _print_advice(document: Object, bundles: Mapping[FieldPath, Bundle], destination: str) -> None:
     for field in filter(bundles.__contains__, DATA_FIELDS):
         note(f"{bundles[field].files[0].name} contains rows of your data; restrict access to the destination")
     if any("secretName" not in get_field(document, field) for field in bundles):
-        note("without --secret, pods need a workload identity or public access to download the files")
+        access = "public access" if destination.startswith("oci://") else "a workload identity or public access"
+        note(f"without --secret, pods need {access} to download the files")
     if len(json.dumps(document)) > _MAX_ANNOTATION_BYTES:
         warn("the manifest is too large for client-side apply; use `kubectl apply --server-side`")
