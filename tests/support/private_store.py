@@ -28,6 +28,7 @@ class PrivateStore(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _ProxyHandler)
         self.proxy_url = f"http://user:{PASSWORD}@127.0.0.1:{self.server_port}"
         self.uploads: list[bytes] = []
+        self.paths: list[str] = []
         authority, authority_key = certificate(folder, "authority", extension="keyUsage=keyCertSign")
         self.authority = authority.read_text()
 
@@ -76,6 +77,7 @@ class _StoreHandler(_Handler):
     """Serves `CONTENT` as m.onnx to the clients of HTTP, S3, GCS, Azure, OCI and the Hugging Face Hub."""
 
     def do_GET(self) -> None:
+        self.server.paths.append(self.path)
         body = self._find_document()
         requested = re.findall(r"\d+", self.headers["x-ms-range"] or self.headers["Range"] or "")
         self.send_response(206 if requested else 200)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -26,6 +27,7 @@ import ensemble_runtime
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.installation import list_requirements, suggest_extras
+from ensemble_runtime.util.logs import redact_passwords
 from ensemble_runtime.versions.installed import read_installed_versions
 from ensemble_runtime.versions.pins import (
     PYTHON,
@@ -190,6 +192,7 @@ def _run_uv(*arguments: str) -> None:
         finished = subprocess.run(
             [*program, "--quiet", "--color", "never", *arguments],
             cwd="/",
+            env=_build_uv_environment(),
             capture_output=True,
             text=True,
             timeout=_UV_SECONDS,
@@ -201,8 +204,16 @@ def _run_uv(*arguments: str) -> None:
     except subprocess.TimeoutExpired:
         raise TrainingEnvironmentError(f"--training-env: uv took over {_UV_SECONDS} s; check the network") from None
     if finished.returncode:
-        cause = " ".join(finished.stderr.split())[:_MAX_ERROR_LENGTH]
+        cause = " ".join(redact_passwords(finished.stderr).split())[:_MAX_ERROR_LENGTH]
         raise TrainingEnvironmentError(
             f"--training-env: uv cannot build the environment ({cause}); check the recorded versions, and set "
-            "UV_DEFAULT_INDEX if you use a mirror of PyPI"
+            "UV_DEFAULT_INDEX if you use a mirror of PyPI, or SSL_CERT_FILE if the system does not trust its authority"
         )
+
+
+def _build_uv_environment() -> dict[str, str]:
+    """Return variables with which uv trusts the system's certificate authorities, as pip does, instead of its own."""
+    names = ("UV_SYSTEM_CERTS", "UV_NATIVE_TLS")  # older releases know only the second
+    has_user_choice = any(name in os.environ for name in names)
+    defaults = {} if has_user_choice else dict.fromkeys(names, "true")
+    return {**os.environ, **defaults}
