@@ -25,6 +25,9 @@ VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 # The runtime images that `make images` builds, and its program: docker, podman or buildah.
 VARIANTS := onnx full cuda12
 BUILDER := docker
+# That of most nodes, whichever machine builds the images. A platform in ARGS replaces it.
+PLATFORM := $(or $(DOCKER_DEFAULT_PLATFORM),linux/amd64)
+BUILD_IMAGE = bash tools/build-image.sh $(BUILDER) build $(if $(findstring --platform,$(ARGS)),,--platform $(PLATFORM)) $(ARGS)
 # tests/compatibility runs separately, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
 TESTS := tests/cluster tests/integration tests/smoke tests/unit
 SLOW_TESTS ?= $(TESTS)
@@ -143,14 +146,15 @@ docs: $(DEV_READY) ## Build the documentation site into build/site
 release: $(DEV_READY) ## Build the wheel, sdist, chart, install.yaml and SBOMs into dist/ (REGISTRY=ghcr.io/OWNER)
 	$(BIN)/python tools/release.py --registry "$(REGISTRY)" $(if $(TAG),--tag "$(TAG)")
 
+# The builds are not echoed, because ARGS may hold the password of a mirror or a proxy.
 .PHONY: images
-images: ## Build and push the operator and runtime images: REGISTRY=HOST/PATH [VARIANTS=onnx] [BUILDER=podman]
+images: ## Build and push the operator and runtime images: REGISTRY=HOST/PATH [VARIANTS=onnx] [BUILDER=podman] [PLATFORM=linux/arm64]
 	@test "$(origin REGISTRY)" != file || { echo "REGISTRY: got nothing, expected a name such as ghcr.io/OWNER" >&2; exit 2; }
-	$(BUILDER) build $(ARGS) --file operator/Dockerfile --tag $(REGISTRY)/ensemble-operator:$(VERSION) .
+	@$(BUILD_IMAGE) --file operator/Dockerfile --tag $(REGISTRY)/ensemble-operator:$(VERSION) .
 	$(BUILDER) push $(REGISTRY)/ensemble-operator:$(VERSION)
-	set -e; for variant in $(VARIANTS); do \
+	@set -e; for variant in $(VARIANTS); do \
 	  image=$(REGISTRY)/ensemble-runtime:$(VERSION)-$$variant; \
-	  $(BUILDER) build $(ARGS) --file runtime/Dockerfile --build-arg VARIANT=$$variant --tag $$image .; \
+	  $(BUILD_IMAGE) --file runtime/Dockerfile --build-arg VARIANT=$$variant --tag $$image .; \
 	  $(BUILDER) push $$image; \
 	done
 

@@ -6,16 +6,18 @@ FROM ${BASE} AS build
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates python3 python3-venv
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# A mirror of PyPI, for whoever has no way to the Internet.
+# A mirror of PyPI. If its URL has credentials, pass `--secret id=PIP_INDEX_URL,env=PIP_INDEX_URL` instead.
 ARG PIP_INDEX_URL
 WORKDIR /src
+COPY operator/ensemblectl/push/images/data/with-mirrors.sh /src/
 COPY requirements requirements
 # Two environments: one with pip that builds and installs, and the one that goes into the image.
-RUN python3 -m venv /opt/builder \
- && /opt/builder/bin/pip install --require-hashes --requirement requirements/build.lock \
+RUN --mount=type=secret,id=PIP_INDEX_URL \
+    python3 -m venv /opt/builder \
+ && bash /src/with-mirrors.sh /opt/builder/bin/pip install --require-hashes --requirement requirements/build.lock \
  && python3 -m venv --without-pip /opt/ensembles
 ENV INSTALL="/opt/builder/bin/pip --python /opt/ensembles/bin/python install --require-hashes --requirement"
-RUN ${INSTALL} requirements/operator.lock
+RUN --mount=type=secret,id=PIP_INDEX_URL bash /src/with-mirrors.sh ${INSTALL} requirements/operator.lock
 COPY . .
 RUN /opt/builder/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /wheels . \
  && /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-index --no-deps /wheels/*.whl \

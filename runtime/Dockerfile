@@ -9,28 +9,33 @@ FROM ${BASE} AS build
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates python3 python3-venv
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# A mirror of PyPI, for builds without Internet access.
+# A mirror of PyPI. If its URL has credentials, pass `--secret id=PIP_INDEX_URL,env=PIP_INDEX_URL` instead.
 ARG PIP_INDEX_URL
 WORKDIR /src
+COPY operator/ensemblectl/push/images/data/with-mirrors.sh /src/
 COPY requirements requirements
 # Two environments: one with pip that builds and installs, and the one that goes into the image.
-RUN python3 -m venv /opt/builder \
- && /opt/builder/bin/pip install --require-hashes --requirement requirements/build.lock \
+RUN --mount=type=secret,id=PIP_INDEX_URL \
+    python3 -m venv /opt/builder \
+ && bash /src/with-mirrors.sh /opt/builder/bin/pip install --require-hashes --requirement requirements/build.lock \
  && python3 -m venv --without-pip /opt/ensembles
 ENV INSTALL="/opt/builder/bin/pip --python /opt/ensembles/bin/python install --require-hashes --requirement"
 ARG VARIANT=onnx
+# A secret of the same name replaces its value. The argument is still needed, because secrets are not in a cache key.
 ARG TORCH_INDEX=
 # Wheels of another index have other hashes: torch and torchvision are then pinned by version alone, the rest by hash.
-RUN set -eu; \
+RUN --mount=type=secret,id=PIP_INDEX_URL --mount=type=secret,id=TORCH_INDEX \
+    set -eu; \
     lock=requirements/runtime-${VARIANT}.lock; \
-    if [ "${VARIANT}" = full ] && [ -n "${TORCH_INDEX}" ]; then \
+    if [ "${VARIANT}" = full ] && [ -n "$(printenv TORCH_INDEX)" ]; then \
       awk '/^[a-z]/ {keep = !/^(torch|triton|cuda-|nvidia-[cn]|onnxruntime-gpu)/} keep' "$lock" > rest.lock; \
-      ${INSTALL} requirements/runtime-onnx.lock; \
-      ${INSTALL} rest.lock; \
+      bash /src/with-mirrors.sh ${INSTALL} requirements/runtime-onnx.lock; \
+      bash /src/with-mirrors.sh ${INSTALL} rest.lock; \
       pins=$(grep -oE '^(torch|torchvision)==[^ ]+' "$lock"); \
-      /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-deps --index-url "${TORCH_INDEX}" $pins; \
+      bash /src/with-mirrors.sh sh -c '"$@" --index-url "$(printenv TORCH_INDEX)"' - \
+        /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-deps $pins; \
     else \
-      ${INSTALL} "$lock"; \
+      bash /src/with-mirrors.sh ${INSTALL} "$lock"; \
     fi
 COPY . .
 # The tree kernel is compiled here, so that no pod waits for it.

@@ -8,22 +8,30 @@ ARG BASE=ensemble-runtime:onnx
 
 FROM ${BASE} AS build
 USER 0
-# A mirror of PyPI, for builds without Internet access.
+# The image's history records these arguments. Pass a mirror's URL with credentials as a secret of the same name, as in
+# `--secret id=PIP_INDEX_URL,env=PIP_INDEX_URL`. TORCH_INDEX also needs its argument, without the credentials.
 ARG PIP_INDEX_URL
 ARG EXTRAS
 ARG PACKAGES=
 ARG TORCH_INDEX=
+COPY operator/ensemblectl/push/images/data/with-mirrors.sh /opt/
 # The runtime images have no pip. A temporary one keeps the installed packages wherever the extras allow their versions.
 # `s3` is named so that AutoGluon's boto3 does not install a botocore that s3fs excludes.
-RUN set -eu; \
+RUN --mount=type=secret,id=PIP_INDEX_URL --mount=type=secret,id=TORCH_INDEX \
+    set -eu; \
+    if printenv PIP_INDEX_URL TORCH_INDEX PACKAGES | grep -qE '://[^/ ]*@'; then \
+      echo "--build-arg: got a URL with credentials, which the image would record; pass it with --secret" >&2; exit 2; \
+    fi; \
     : "${EXTRAS:?pass --build-arg EXTRAS=NAME}"; \
     apt-get update; \
     DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends python3-venv; \
     /usr/bin/python3 -m venv /tmp/builder; \
     install="/tmp/builder/bin/pip --python /opt/ensembles/bin/python install --no-cache-dir"; \
     version=$(python -c 'from importlib.metadata import version; print(version("ensemblectl"))'); \
-    if [ -n "${TORCH_INDEX}" ]; then $install --index-url "${TORCH_INDEX}" 'torch<2.16' torchvision; fi; \
-    $install "ensemblectl[${EXTRAS},s3]==${version}" ${PACKAGES}; \
+    if [ -n "$(printenv TORCH_INDEX)" ]; then \
+      bash /opt/with-mirrors.sh sh -c '"$@" --index-url "$(printenv TORCH_INDEX)"' - $install 'torch<2.16' torchvision; \
+    fi; \
+    bash /opt/with-mirrors.sh $install "ensemblectl[${EXTRAS},s3]==${version}" $(printenv PACKAGES); \
     apt-get purge -y --auto-remove python3-venv; \
     rm -rf /tmp/builder /var/lib/apt/lists/* /var/cache/apt /var/log/*
 USER 65532:65532

@@ -11,6 +11,8 @@ from packaging.utils import canonicalize_name
 from support.doc_examples import ROOT
 from support.installations import list_requirements
 
+WITH_MIRRORS = ROOT / "operator/ensemblectl/push/images/data/with-mirrors.sh"
+
 
 def pins(name: str) -> dict[str, str]:
     """Return the pinned version of each package in a lock file."""
@@ -64,15 +66,17 @@ def test_every_pin_has_a_hash_and_no_file_names_an_index(lock: Path) -> None:
 def test_full_image_with_torch_index_lacks_only_gpu_packages(tmp_path: Path) -> None:
     """Runs the Dockerfile's installation step, with a pip that prints what it would install."""
     dockerfile = (ROOT / "runtime" / "Dockerfile").read_text().replace("\\\n", "")
-    (step,) = re.findall(r"^RUN (.*TORCH_INDEX.*)", dockerfile, re.MULTILINE)
+    (step,) = re.findall(r"^RUN (?:--mount=\S+ +)*(.*TORCH_INDEX.*)", dockerfile, re.MULTILINE)
     (tmp_path / "requirements").symlink_to(ROOT / "requirements")
     variables = {"VARIANT": "full", "TORCH_INDEX": "https://example.com/cpu", "INSTALL": "cat", "PATH": os.defpath}
 
-    script = step.replace("/opt/builder/bin/pip", "echo")
+    script = step.replace("/opt/builder/bin/pip", "echo").replace("/src/with-mirrors.sh", str(WITH_MIRRORS))
     output = subprocess.check_output(["sh", "-c", script], cwd=tmp_path, env=variables, text=True)
 
     locked = pins("runtime-full")
-    assert f"https://example.com/cpu torch=={locked['torch']} torchvision=={locked['torchvision']}\n" in output
+    assert (
+        f"torch=={locked['torch']} torchvision=={locked['torchvision']} --index-url https://example.com/cpu\n" in output
+    )
     installed = {canonicalize_name(name) for name in re.findall(r"([\w.-]+)==", output)}
     for name in locked.keys() - installed:
         assert name.startswith(("cuda-", "nvidia-", "onnxruntime-gpu", "triton"))

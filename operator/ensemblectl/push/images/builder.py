@@ -88,7 +88,7 @@ def _build_image(builder: ImageBuilder, context: BuildContext, image: str, platf
     if builder is ImageBuilder.BUILDAH:
         options.append("--layers")  # the others cache layers by default
     if os.environ.get("PIP_INDEX_URL"):
-        options += ["--build-arg", "PIP_INDEX_URL"]  # without the value, which may hold a password
+        options += ["--secret", "id=PIP_INDEX_URL,env=PIP_INDEX_URL"]  # builders log and record build arguments
     note(f"building {image} for {platform} with {builder}")
     with tempfile.TemporaryDirectory(prefix="ensemble-image-") as folder:
         write_context(context, Path(folder))
@@ -104,7 +104,8 @@ def _push_image(builder: ImageBuilder, image: str) -> None:
 
 
 def _run_builder(command: Sequence[str], remedy: str) -> None:
+    environment = os.environ | {"DOCKER_BUILDKIT": "1"}  # secret mounts need it, and it is the default since Docker 23
     # Standard output is reserved for the manifest.
-    exit_code = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=_STANDARD_ERROR).returncode
+    exit_code = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, stdout=_STANDARD_ERROR).returncode
     if exit_code != 0:
         raise ImageBuildError(f"--build-image: `{' '.join(command[:2])}` exited with {exit_code}; {remedy}")

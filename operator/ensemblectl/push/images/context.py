@@ -63,6 +63,7 @@ def render_context(needs: Needs, variant: str, base_image: str | None) -> BuildC
     )
     return {
         "Dockerfile": dockerfile.encode(),
+        "with-mirrors.sh": read_data_file("with-mirrors.sh").encode(),
         "requirements.in": _join_lines(_list_image_requirements(needs, variant, versions)),
         "preferred.txt": _join_lines(versions.format_pins(image_versions | trained)),
         "trained.txt": _join_lines(versions.format_pins(trained)),

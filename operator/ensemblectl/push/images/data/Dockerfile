@@ -3,19 +3,19 @@ ARG BASE={base}
 
 FROM $BASE AS build
 RUN python{python} -m venv /opt/builder && python{python} -m venv --without-pip /opt/ensembles
-# A mirror of PyPI. The final image does not record it.
+# A mirror of PyPI. If its URL has credentials, pass `--secret id=PIP_INDEX_URL,env=PIP_INDEX_URL` instead.
 ARG PIP_INDEX_URL
 WORKDIR /src
-COPY requirements.in preferred.txt trained.txt ./
+COPY with-mirrors.sh requirements.in preferred.txt trained.txt ./
 # uv keeps the versions in an existing output file wherever the requirements allow them.
-RUN set -eu; \
-    /opt/builder/bin/pip install --quiet --no-cache-dir uv==0.13.15; \
-    export PATH="/opt/builder/bin:$PATH" UV_PYTHON=/opt/ensembles/bin/python UV_CACHE_DIR=/src/cache; \
-    export UV_DEFAULT_INDEX="${PIP_INDEX_URL:-https://pypi.org/simple}"; \
+RUN --mount=type=secret,id=PIP_INDEX_URL \
+    set -eu; \
+    bash with-mirrors.sh /opt/builder/bin/pip install --quiet --no-cache-dir uv==0.13.15; \
+    export PATH="/opt/builder/bin:$PATH" UV_PYTHON=/opt/ensembles/bin/python UV_CACHE_DIR=/src/cache UV_SYSTEM_CERTS=true; \
     cp preferred.txt /opt/ensembles/requirements.txt; \
-    uv pip compile requirements.in --output-file /opt/ensembles/requirements.txt --python "$UV_PYTHON" \
+    bash with-mirrors.sh uv pip compile requirements.in --output-file /opt/ensembles/requirements.txt --python "$UV_PYTHON" \
       --quiet --no-header --no-annotate --no-emit-package ensemblectl {wheels}; \
-    uv pip install --no-deps --requirement /opt/ensembles/requirements.txt {wheels}; \
+    bash with-mirrors.sh uv pip install --no-deps --requirement /opt/ensembles/requirements.txt {wheels}; \
     grep -vxFf /opt/ensembles/requirements.txt trained.txt | sed 's/.*/warning: the image has another version than &/'; \
     rm -rf /src/cache; \
     "$UV_PYTHON" -m compileall -qq -j 0 -x /tests/ /opt/ensembles/lib || echo "some files are compiled on import"
