@@ -68,6 +68,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.type=Functions": 6,
     "transforms.options.memberOutputs": 6,
     "transforms.files.trainedWith": 6,
+    "serving.modelName": 6,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 

@@ -221,6 +221,16 @@ class RuntimeConfig(Schema):
             raise ValueError(f"{where}: member '{cell.member}' has no `partition`")
 
     @property
+    def model_name(self) -> str:
+        """The name that clients see. Telemetry uses `name`, which differs between an ensemble and its canary."""
+        return self.serving.model_name or self.name
+
+    @property
+    def accepted_names(self) -> tuple[str, ...]:
+        """The names that a request may use. The operator polls an ensemble by its own."""
+        return self.model_name, self.name
+
+    @property
     def combined_members(self) -> list[int]:
         """The indices of the members that are not shadows."""
         return [i for i, member in enumerate(self.members) if not member.shadow]

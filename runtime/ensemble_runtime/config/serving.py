@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.config.base import Hosting, ObjectName, Schema, optional
+from ensemble_runtime.config.base import Hosting, Name, ObjectName, Schema, optional
 from ensemble_runtime.config.prediction_log import PredictionLog
 
 MAX_GATEWAYS = 16
@@ -164,6 +164,10 @@ class Serving(Schema):
         json_schema_extra={"enum": [*(choice.value for choice in Hosting), "Auto"]},
     )
 
+    model_name: Name | None = optional(
+        "The model name in requests and responses, so that a canary can respond in place of another ensemble. The "
+        "ensemble's own name is accepted too, and stays in metrics, traces and logs. Default: the ensemble's name."
+    )
     grpc_port: int | None = Field(
         None,
         ge=0,

@@ -242,7 +242,7 @@ def _list_targets(config: RuntimeConfig) -> list[str]:
     if config.shard is not None:
         return [SHARD_INFER_PATH]
     targets = []
-    for model in (config.name, f"{config.name}/versions/{config.version}"):
+    for model in (config.model_name, f"{config.model_name}/versions/{config.version}"):
         targets += [f"/v2/models/{model}/infer", f"/v1/models/{model}:predict"]
     return targets
 

@@ -107,8 +107,8 @@ class InferenceService:
 
     def check_model(self, name: str, version: str | None = None) -> None:
         """Raise a 404 error unless the name and version are the ensemble's."""
-        if name != self.config.name:
-            raise not_found(f"unknown model '{name[:80]}'; this server serves '{self.config.name}'")
+        if name not in self.config.accepted_names:
+            raise not_found(f"unknown model '{name[:80]}'; this server serves '{self.config.model_name}'")
         if version is not None and version != self.config.version:
             raise not_found(f"unknown version '{version[:80]}' of model '{name}'; expected '{self.config.version}'")
 

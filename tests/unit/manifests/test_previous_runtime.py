@@ -165,6 +165,13 @@ def test_a_log_needs_the_current_runtime_only_with_transforms() -> None:
     assert list_newer_fields(make_ensemble(**log, **photos).spec, 4) == ["serving.predictionLog with transforms"]
 
 
+def test_model_name_needs_the_current_runtime(release: int) -> None:
+    spec = make_ensemble(serving={"modelName": "stable"}).spec
+
+    assert list_newer_fields(spec, release) == ["serving.modelName"]
+    assert not list_newer_fields(spec, CURRENT_RELEASE)
+
+
 @pytest.mark.parametrize(("command", "cause"), [("serve", "trainedWith"), ("later-command", "later-command")])
 def test_rejection_by_an_old_pinned_image_has_its_own_reason(tmp_path: Path, command: str, cause: str) -> None:
     source = extract_release(RELEASE_4, tmp_path / "source")

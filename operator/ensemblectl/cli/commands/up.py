@@ -84,7 +84,7 @@ def ready_message(config: RuntimeConfig, url: str) -> str:
 def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
     signature = config.request_signature
     curl = f"curl -s {_curl_options(config.serving)}{url}"
-    infer = f"{curl}/v2/models/{config.name}/infer"
+    infer = f"{curl}/v2/models/{config.model_name}/infer"
     if any(spec.media_types for spec in signature.inputs):
         return _list_file_commands(signature, url, infer)
     suffix = "csv" if any(spec.text or spec.columns for spec in signature.inputs) else "npy"
@@ -92,7 +92,7 @@ def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:
     is_table = any(has_named_columns(spec) for spec in signature.inputs)
     has_example = can_build_example(config, _MAX_EXAMPLE_VALUES)
     if is_table and has_example:
-        commands.append(f"{curl}/v1/models/{config.name}:predict -d {_quote_json(build_v1_example(config))}")
+        commands.append(f"{curl}/v1/models/{config.model_name}:predict -d {_quote_json(build_v1_example(config))}")
     elif is_table:
         commands.append(f"{curl}/openapi.json")
     elif has_example:

@@ -171,13 +171,14 @@ class GrpcService:
         return DecodedRequest(request_id, parts, min(max(rows, 1), self._service.pipeline.max_rows))
 
     def _get_health(self, service: str) -> str:
-        if service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._service.config.name):
+        if service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, *self._service.config.accepted_names):
             return "SERVICE_UNKNOWN"
         return "SERVING" if self._service.pipeline.health().ready and not self._closing.is_set() else "NOT_SERVING"
 
     def _get_model_ready(self, request: Any) -> Any:
         """Report an unknown model as not ready, as Triton does. Clients poll this method."""
-        is_known = request.name == self._service.config.name and request.version in ("", self._service.config.version)
+        config = self._service.config
+        is_known = request.name in config.accepted_names and request.version in ("", config.version)
         return _build_response("ModelReady", ready=is_known and self._service.pipeline.health().ready)
 
     def _get_model_metadata(self, request: Any) -> Any:

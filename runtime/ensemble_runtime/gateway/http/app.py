@@ -179,7 +179,7 @@ class Endpoints:
 
     async def models(self, request: web.Request) -> web.Response:
         """List the single model."""
-        return _json_response({"models": [self._service.config.name]})
+        return _json_response({"models": [self._service.config.model_name]})
 
     async def model_metadata(self, request: web.Request) -> web.Response:
         """Return the model's inputs and outputs."""
@@ -192,7 +192,7 @@ class Endpoints:
         health = self._service.pipeline.health()
         if not health.ready:
             raise unavailable(f"model '{self._service.config.name}' is not ready: {health.reason}")
-        return _json_response({"name": self._service.config.name, "ready": True})
+        return _json_response({"name": self._service.config.model_name, "ready": True})
 
     async def config(self, request: web.Request) -> web.Response:
         """Return the model configuration in Triton's format."""
@@ -376,7 +376,7 @@ class Endpoints:
             self._service.check_model(request.match_info["model"], request.match_info.get("version"))
         except RequestError as error:
             raise not_found(
-                f"{error}; send inference requests to POST /v2/models/{self._service.config.name}/infer"
+                f"{error}; send inference requests to POST /v2/models/{self._service.config.model_name}/infer"
             ) from None
 
 

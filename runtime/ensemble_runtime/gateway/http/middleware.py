@@ -86,7 +86,9 @@ def _build_error_handler(service: InferenceService) -> Middleware:
             if expects_continue(request) and not request.content.is_eof():  # the next bytes could be a new request
                 response.force_close()
         except web.HTTPException as error:
-            hint = f"; send inference requests to POST /v2/models/{config.name}/infer" if error.status == 404 else ""
+            hint = (
+                f"; send inference requests to POST /v2/models/{config.model_name}/infer" if error.status == 404 else ""
+            )
             failure = RequestError(error.status, error.reason + hint)
             response = to_aiohttp_response(error_response(failure))
             if allowed := error.headers.get("Allow"):

@@ -88,7 +88,7 @@ class ResponseEncoder:
         """
         self._revision = {} if revision is None else {"revision": revision}
         self._regions = regions
-        self._model = {"model_name": config.name, "model_version": config.version}
+        self._model = {"model_name": config.model_name, "model_version": config.version}
         self._specs = outputs or config.combined_outputs
         self._classes = tuple(map(encode_class_names, self._specs))
         self._types = tuple(np.dtype(spec.numpy) for spec in self._specs)

@@ -32,7 +32,7 @@ def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
     """Return the document for `GET /v2/models/{name}`. Shapes include the batch dimension."""
     signature = config.request_signature
     return {
-        "name": config.name,
+        "name": config.model_name,
         "versions": [config.version],
         "platform": "ensemble",
         "inputs": [_tensor_metadata(spec) for spec in signature.inputs],
@@ -75,7 +75,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     if (cascade := config.combination.cascade) is not None and cascade.reached:
         parameters["predicted_members_per_row"] = f"{members_per_row(cascade, len(config.members)):.9g}"
     return {
-        "name": config.name,
+        "name": config.model_name,
         "platform": "ensemble",
         "ensemble_scheduling": {"step": []},  # perf_analyzer reads the steps of this platform without a check
         "max_batch_size": max_rows,
@@ -134,7 +134,7 @@ def repository_index(config: RuntimeConfig, health: Health, only_ready: bool) ->
     if only_ready and not health.ready:
         return []
     state = "READY" if health.ready else "UNAVAILABLE"
-    return [{"name": config.name, "version": config.version, "state": state, "reason": health.reason}]
+    return [{"name": config.model_name, "version": config.version, "state": state, "reason": health.reason}]
 
 
 def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: Health) -> dict[str, Any]:
@@ -157,7 +157,7 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
         "cache_miss": _duration(0, 0),
     }
     ensemble = {
-        "name": config.name,
+        "name": config.model_name,
         "version": config.version,
         "last_inference": counters.last_inference_ms(),
         "inference_count": counters.rows,

@@ -49,17 +49,17 @@ _PARAMETERS: Document = {"type": "object", "description": "See docs/reference/in
 def openapi_document(config: RuntimeConfig) -> Document:
     """Return the OpenAPI 3.1 document with this ensemble's tensors."""
     paths: Document = {
-        path.format(model=config.name): {"get": _operation(tag, f"Returns {summary}.")}
+        path.format(model=config.model_name): {"get": _operation(tag, f"Returns {summary}.")}
         for path, (tag, summary) in _GET_ENDPOINTS.items()
     }
     infer = _operation("Inference", "Runs inference.") | {"requestBody": _request_body(config)}
     infer["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/Answer"})
-    paths[f"/v2/models/{config.name}/infer"] = {"post": infer}
+    paths[f"/v2/models/{config.model_name}/infer"] = {"post": infer}
     if config.transforms:
         paths["/v2/ensemble/progress/{id}"] = {"get": _describe_progress_operation()}
     predict = _operation("V1", "Runs inference.") | {"requestBody": _describe_v1_body(config)}
     predict["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/V1Response"})
-    paths[f"/v1/models/{config.name}:predict"] = {"post": predict}
+    paths[f"/v1/models/{config.model_name}:predict"] = {"post": predict}
     document: Document = {
         "openapi": "3.1.0",
         "info": {"title": config.name, "version": config.version, "summary": f"ensemblectl {version('ensemblectl')}"},
@@ -231,7 +231,7 @@ def _schemas(config: RuntimeConfig) -> Document:
             "type": "object",
             "required": ["model_name", "outputs"],
             "properties": {
-                "model_name": {"const": config.name},
+                "model_name": {"const": config.model_name},
                 "model_version": {"type": "string"},
                 "id": {"type": "string"},
                 "parameters": _PARAMETERS,

@@ -196,7 +196,7 @@ class RequestParser:
             self._specs = signature.inputs
             outputs = signature.outputs
         self._inputs = {spec.name: i for i, spec in enumerate(self._specs)}
-        self._name = config.name
+        self._name = config.model_name
         self._outputs = {spec.name: i for i, spec in enumerate(outputs)}
         self._default_outputs = self._outputs
         """The outputs of a request that names none."""

@@ -62,7 +62,7 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
     counters, config = service.counters, service.config
     bounds = [*LATENCY_BOUNDS_SECONDS, None]
     return {
-        "model": config.name,
+        "model": config.model_name,
         "ready": health.ready,
         "reason": health.reason,
         "requests": counters.succeeded,
