@@ -7,6 +7,7 @@ calls a function that caches it, and that function is listed here.
 from __future__ import annotations
 
 import argparse
+import shutil
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -19,7 +20,7 @@ from support import autogluon_predictors, built_images, third_party
 from support.gpu import real_provider
 from support.hub_models import provide_distilbert
 from support.nnunet.folders import provide_nnunet, provide_two_folds
-from support.testbed import enclosure, images
+from support.testbed import add_ons, enclosure, images
 from support.yolo.models import provide_exports, provide_folds, provide_python
 
 Providers = Mapping[str, Callable[[], object]]
@@ -29,6 +30,12 @@ def provide_image(image: images.Image) -> None:
     """Build an image with an extra, if this machine can run real nodes."""
     if enclosure.missing() is None:
         images.provide_derived(image)
+
+
+def provide_for_go(provide: Callable[[], object]) -> None:
+    """Provide something from a Go module, if this machine has Go."""
+    if shutil.which("go") is not None:
+        provide()
 
 
 SYSTEM: Providers = {
@@ -41,6 +48,7 @@ SYSTEM: Providers = {
     "ultralytics": provide_folds,
     "distilbert": provide_distilbert,
     "onnxruntime-gpu": real_provider.provide_wheel,
+    "gateway-api": partial(provide_for_go, add_ons.provide_gateway_api),
 }
 """For `make test-system`, and so for CI, which starts with empty caches."""
 
@@ -63,6 +71,7 @@ SLOW: Providers = {
     "go-client": third_party.provide_go_client,
     "node-client": third_party.provide_node_client,
     "perf-analyzer": third_party.provide_perf_analyzer,
+    "keda": partial(provide_for_go, add_ons.provide_keda),
     "autogluon-image": partial(built_images.provide_layers, built_images.PREDICTOR),
     "sklearn-image": partial(built_images.provide_layers, built_images.PIPELINE),
     "notebook-image": partial(built_images.provide_layers, built_images.NOTEBOOK),

@@ -102,7 +102,8 @@ class Fleet:
         sources = {getattr(resources, name): "" for name in _SOURCES}
         cache = ObjectCache()
         self.scheduler = _RecordingScheduler()
-        self._operator = reconciler.Reconciler(settings, self.api, cache, self.scheduler, Metrics(), sources)
+        self.metrics = Metrics()
+        self._operator = reconciler.Reconciler(settings, self.api, cache, self.scheduler, self.metrics, sources)
         self._autoscaler = autoscaler.Autoscaler(cache, self._operator, clock=lambda: self.api.seconds)
         is_previous_release = not hasattr(self._operator, "update_loads")
         options = {} if is_previous_release else {"publish_loads": self._operator.update_loads}

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
 import platform
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -40,21 +42,29 @@ INSTALLABLE = {
     "actionlint": ("github.com/rhysd/actionlint/cmd/actionlint", "v1.7.12"),
     "minio": ("github.com/minio/minio", "v0.0.0-20260212201848-7aac2a2c5b7c"),
     "promtool": ("github.com/prometheus/prometheus/cmd/promtool", "v0.316.0"),
+    "prometheus": ("github.com/prometheus/prometheus/cmd/prometheus", "v0.316.0"),
+}
+# `go install` rejects a module with `replace` directives, so these are built inside it: module, version and folder.
+MODULE_PROGRAMS = {
+    "traefik": ("github.com/traefik/traefik/v3", "v3.6.12", "cmd/traefik"),
+    "keda": ("github.com/kedacore/keda/v2", "v2.20.2", "cmd/operator"),
 }
 # The cloud clients for service discovery take longer to build than everything else.
-TAGS = {"promtool": "remove_all_sd"}
+TAGS = {"promtool": "remove_all_sd", "prometheus": "remove_all_sd"}
 # Our own programs, with their Go module in tests/cluster and their folder in it.
 OWN = {
     "gpu-device-plugin": ("plugins", "device"),
     "gpu-dra-driver": ("plugins", "dra"),
     "network-policies": ("enforcer", "."),
 }
-ALL = (*CONTROL_PLANE, *KUBERNETES[4:], *INSTALLABLE, *OWN)
+ALL = (*CONTROL_PLANE, *KUBERNETES[4:], *INSTALLABLE, "traefik", *OWN)
+"""All but KEDA, which only a slow test needs. `support.downloads` provides it."""
 FIXTURES = {
     "control_plane": CONTROL_PLANE,
     "kwok": (*CONTROL_PLANE, "kwok"),
     "helm": ("helm",),
     "promtool": ("promtool",),
+    "prometheus": ("prometheus",),
     "kubeconform": ("kubeconform",),
 }
 """The programs that the fixtures of tests/cluster need."""
@@ -80,6 +90,8 @@ def version(name: str) -> str:
     """Return a program's version. For programs built from our modules, go.mod defines it."""
     if name in INSTALLABLE:
         return INSTALLABLE[name][1]
+    if name in MODULE_PROGRAMS:
+        return MODULE_PROGRAMS[name][1]
     if name in OWN:
         module, folder = OWN[name]
         sources = (SOURCES / module / "go.mod", SOURCES / module / folder / "main.go")
@@ -90,10 +102,14 @@ def version(name: str) -> str:
     return required[1]
 
 
+def locate_cache() -> Path:
+    """Return the folder of the tests' caches."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles"
+
+
 def cached(name: str) -> Path:
     """Return the cache path of a program."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return cache / "ensembles" / "binaries" / f"{name}-{package(name) or version(name)}-{platform.machine()}" / name
+    return locate_cache() / "binaries" / f"{name}-{package(name) or version(name)}-{platform.machine()}" / name
 
 
 def find(name: str) -> Path | None:
@@ -178,7 +194,23 @@ def _go(name: str, target: Path) -> None:
         raise BuildError(f"go cannot build {name} {version(name)}: {result.stderr[-2000:]}")
 
 
+def download_module(module: str) -> Path:
+    """Return the read-only folder of a Go module, given as `PATH@VERSION`.
+
+    Raises:
+        BuildError: The download failed.
+    """
+    with tempfile.TemporaryDirectory() as outside:  # of any other module
+        result = subprocess.run(["go", "mod", "download", "-json", module], cwd=outside, capture_output=True, text=True)
+    if result.returncode != 0:
+        raise BuildError(f"go cannot download {module}: {(result.stdout + result.stderr)[-2000:]}")
+    return Path(json.loads(result.stdout)["Dir"])
+
+
 def _package(name: str) -> tuple[str, Path]:
+    if name in MODULE_PROGRAMS:
+        module, release, folder = MODULE_PROGRAMS[name]
+        return f"./{folder}", download_module(f"{module}@{release}")
     if name in OWN:
         module, folder = OWN[name]
         return f"./{folder}", SOURCES / module

@@ -74,6 +74,7 @@ class Load:
         clients: int = 4,
         per_second: float = 40.0,
         timeout: float = TIMEOUT_SECONDS,
+        host: str | None = None,
     ) -> None:
         """Prepare the load without starting it.
 
@@ -83,7 +84,9 @@ class Load:
             clients: The number of threads.
             per_second: The total request rate.
             timeout: The time that a client waits for a response, in seconds.
+            host: The Host header, if it differs from the URL's.
         """
+        self._host = {} if host is None else {"Host": host}
         self.failures: list[Failure] = []
         self._where = urlsplit(url)
         self._right = right
@@ -176,7 +179,7 @@ class Load:
     def _send(self, connection: http.client.HTTPConnection, rows: Rows) -> str | None:
         """Send one request, and return what is wrong with its response."""
         tensor = {"name": "x", "datatype": "FP32", "shape": list(rows.shape), "data": rows.tolist()}
-        headers = {"Content-Type": "application/json"}
+        headers = {"Content-Type": "application/json", **self._host}
         connection.request("POST", self._where.path, json.dumps({"inputs": [tensor]}), headers)
         answer = connection.getresponse()
         body = answer.read()

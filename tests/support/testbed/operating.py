@@ -105,12 +105,15 @@ class Operator:
 
         wait_for(still, "the operator at rest")
 
-    def _get(self, door: str) -> str:
+    def find_port(self, door: str) -> int:
+        """Return the port of `healthz` or `metrics`."""
         ports = next((line for line in reversed(self.log()) if line["message"] == "starts"), None)
         if ports is None:
             raise OSError("not listening yet")
-        port = ports["livenessPort" if door == "healthz" else "metricsPort"]
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/{door}", timeout=10) as answer:
+        return int(ports["livenessPort" if door == "healthz" else "metricsPort"])
+
+    def _get(self, door: str) -> str:
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.find_port(door)}/{door}", timeout=10) as answer:
             return str(answer.read().decode())
 
 

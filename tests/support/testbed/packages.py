@@ -19,6 +19,8 @@ PACKAGES = {
     "coredns": "coredns=1.8.4",
     "minio": "minio-server=2025.01.20.14.49.07",
     "actionlint": "actionlint=1.7.12",
+    "prometheus": "prometheus=2.34.0",
+    "traefik": "traefik=3.6.12",
 }
 
 
