@@ -2019,6 +2019,13 @@ spec:
                     - Isolated
                     - Auto
                     type: string
+                  modelName:
+                    description: 'The model name in requests and responses, so that a canary can respond in place of another
+                      ensemble. The ensemble''s own name is accepted too, and stays in metrics, traces and logs. Default:
+                      the ensemble''s name.'
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
                   grpcPort:
                     description: 'gRPC port, or 0 to disable gRPC. Default: 8001 in a cluster, otherwise disabled.'
                     maximum: 65535
@@ -2235,7 +2242,8 @@ spec:
                       - memoryMib
               replicas:
                 default: 1
-                description: Number of replicas in a cluster, each with its own devices. `autoscaling` overrides it.
+                description: Number of replicas in a cluster, each with its own devices. `autoscaling` overrides it, except
+                  for 0 with `autoscaling.scaleToZero`.
                 maximum: 1000
                 minimum: 0
                 type: integer
@@ -2283,6 +2291,11 @@ spec:
                         maximum: 1000000000.0
                         minimum: 0
                         type: number
+                  scaleToZero:
+                    description: 'Stop all replicas while `spec.replicas` is 0, so that KEDA can stop and wake the ensemble.
+                      Any other number resumes autoscaling. A HorizontalPodAutoscaler with `maxReplicas: 1`, as KEDA creates,
+                      is then no conflict.'
+                    type: boolean
                 required:
                 - maxDevices
               mode:

@@ -63,6 +63,24 @@ def test_status_shows_what_serves(space: Space, look: Run) -> None:
     assert "True" in row and "2/2" in row and "1/1" in row
 
 
+def test_status_lists_all_namespaces(space: Space, look: Run) -> None:
+    other = Space(space.plane, space.plane.namespace())
+    other.profiles("a", "b")
+    other.apply("asleep", replicas=0)
+    space.apply("digits")
+    other.wait("asleep", "UpToDate")
+    space.wait("digits")
+
+    listed = {(one["namespace"], one["name"]) for one in document(look("status", "-A", "-o", "json"))}
+    rows = [line.split() for line in look("status", "--all-namespaces").stdout.splitlines()]
+    other.clear()
+
+    assert {(space.namespace, "digits"), (other.namespace, "asleep")} <= listed
+    assert [space.namespace, "digits", "True", "2/2", "1/1"] in [row[:5] for row in rows]
+    assert [other.namespace, "asleep", "False", "NoCopies", "0/2", "0/0"] in [row[:6] for row in rows]
+    assert look("status", "digits", "-A").returncode == 2
+
+
 def test_restart_surges_new_pods(space: Space, look: Run) -> None:
     space.apply("digits", devices={"kinds": ["GPU"], "max": 1})
     space.wait("digits", "UpToDate")

@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 
 from ensemble_operator.api.contradiction import refuse
 from ensemble_runtime.config import Schema
+from ensemble_runtime.config.base import optional
 
 MAX_REPLICAS = 1000
 _DAY_SECONDS = 86_400
@@ -48,6 +49,10 @@ class Autoscaling(Schema):
     )
     idle: Idle | None = Field(
         None, description="Serve from CPU replicas while idle, and free the GPUs. `{}` enables it with the defaults."
+    )
+    scale_to_zero: bool | None = optional(
+        "Stop all replicas while `spec.replicas` is 0, so that KEDA can stop and wake the ensemble. Any other number "
+        "resumes autoscaling. A HorizontalPodAutoscaler with `maxReplicas: 1`, as KEDA creates, is then no conflict."
     )
 
     @model_validator(mode="after")

@@ -213,7 +213,10 @@ class EnsembleSpec(Schema):
         1,
         ge=0,
         le=MAX_REPLICAS,
-        description="Number of replicas in a cluster, each with its own devices. `autoscaling` overrides it.",
+        description=(
+            "Number of replicas in a cluster, each with its own devices. `autoscaling` overrides it, except for 0 with "
+            "`autoscaling.scaleToZero`."
+        ),
     )
     autoscaling: Autoscaling | None = Field(
         None, description="In a cluster, size and count the replicas so that the traffic meets `objective.p99Ms`."

@@ -337,7 +337,8 @@ class Autoscaler:
         settings = spec.autoscaling
         current = options.scale
         assert settings is not None
-        if hpa is None:
+        # KEDA creates an HPA for every ScaledObject. With a maximum of 1, it has nothing to decide.
+        if hpa is None or (settings.scale_to_zero and hpa.max_replicas == 1):
             state.hpa_active_since = None
         else:
             replicas, message = self._follow_hpa(state, spec, options, hpa)

@@ -22,6 +22,7 @@ from ensemble_operator.controller.policy.autoscaling import ScalingOptions
 from ensemble_operator.inventory.constraints import VolumeRecord
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
+from ensemble_operator.inventory.prices import NodePrices
 from ensemble_operator.inventory.slices import ResourceSlice, TaintRule
 from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
@@ -404,6 +405,8 @@ class PlacementDecision:
     """Whether it has a single replica, and another node has a spare device that could replace it."""
     sharing_note: str | None = None
     """The reason why a replica that may share a GPU has its own devices, or stays on an overloaded GPU."""
+    warm_nodes: frozenset[str] = frozenset()
+    """At zero replicas, the nodes on which it last served."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -459,6 +462,8 @@ class ClusterOverview:
     """The observed node shapes of the pools, serialized so that they survive a restart."""
     needs_cycle: bool = False
     """Whether the scheduler has work left, even if the cluster does not change."""
+    prices: Mapping[str, NodePrices] = field(default_factory=dict)
+    """By node, if known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,13 +512,24 @@ def parse_ensemble(record: EnsembleRecord) -> tuple[InferenceEnsemble | InvalidS
     The API server has pruned misspelled fields, so unknown ones come from the CRDs of a later release.
     """
     try:
-        return InferenceEnsemble.model_validate(record.manifest()), ()
+        return _apply_scale_to_zero(InferenceEnsemble.model_validate(record.manifest())), ()
     except ValidationError as error:
         unknown = tuple(spell(one["loc"]) for one in error.errors() if one["type"] == "extra_forbidden")
     try:
-        return InferenceEnsemble.model_validate(record.manifest(), extra="ignore"), unknown
+        return _apply_scale_to_zero(InferenceEnsemble.model_validate(record.manifest(), extra="ignore")), unknown
     except ValidationError as error:
         return InvalidSpec("; ".join(str(fault) for fault in explain(error, InferenceEnsemble))), unknown
+
+
+def _apply_scale_to_zero(ensemble: InferenceEnsemble) -> InferenceEnsemble:
+    """Return an ensemble that is scaled to zero without its `autoscaling`, so that it has the fixed size 0.
+
+    The autoscaler then drops its state, and starts from `minReplicas` when the ensemble wakes.
+    """
+    spec = ensemble.spec
+    if spec.replicas > 0 or spec.autoscaling is None or not spec.autoscaling.scale_to_zero:
+        return ensemble
+    return ensemble.model_copy(update={"spec": spec.model_copy(update={"autoscaling": None})})
 
 
 def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:

@@ -66,6 +66,49 @@ class _EnsembleCollector(Collector):
             yield family
 
 
+@dataclass(slots=True)
+class DeviceUsage:
+    """An ensemble's usage of one device type. None stands for an unknown value, which gets no series."""
+
+    type: str
+    kind: str
+    devices: float = 0.0
+    price: float | None = 0.0
+    capacity: float | None = None
+    rate: float | None = None
+
+
+FleetUsage = Mapping[tuple[str, str], Iterable[DeviceUsage]]
+"""By namespace and name of the ensemble."""
+
+_USAGE_GAUGES: Mapping[str, tuple[str, Callable[[DeviceUsage], float | None]]] = {
+    "ensembles_operator_ensemble_devices": ("Devices that the serving pods hold.", lambda usage: usage.devices),
+    "ensembles_operator_ensemble_hourly_price": ("Hourly price of those devices.", lambda usage: usage.price),
+    "ensembles_operator_ensemble_capacity": (
+        "Planned rows per second of ready replicas.",
+        lambda usage: usage.capacity,
+    ),
+    "ensembles_operator_ensemble_observed_rate": ("Rows per second that they serve.", lambda usage: usage.rate),
+}
+
+
+class _UsageCollector(Collector):
+    """Computes the usage at scrape time, because the load changes between reconcile cycles."""
+
+    def __init__(self) -> None:
+        self.compute_usage: Callable[[], FleetUsage] = dict
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        fleet = self.compute_usage()
+        for name, (text, read) in _USAGE_GAUGES.items():
+            family = GaugeMetricFamily(name, text, labels=["namespace", "ensemble", "type", "kind"])
+            for (namespace, ensemble), usages in fleet.items():
+                for usage in usages:
+                    if (value := read(usage)) is not None:
+                        family.add_metric([namespace, ensemble, usage.type, usage.kind], value)
+            yield family
+
+
 class Metrics:
     """All operator metrics, in their own registry."""
 
@@ -88,6 +131,8 @@ class Metrics:
         self.orphans = gauge("orphaned_pods", "Pods whose ensemble does not exist.")
         self._collector = _EnsembleCollector()
         self.registry.register(self._collector)
+        self._usage = _UsageCollector()
+        self.registry.register(self._usage)
         self._devices = gauge("devices", "Devices available to ensembles, by type and state.", ["type", "state"])
         self._ensembles = gauge("ensembles", "Ensembles by condition.", ["condition", "status"])
 
@@ -101,6 +146,10 @@ class Metrics:
         _set_gauge(
             self._devices, {(kind, use): counts.get((kind, use), 0) for kind in kinds for use in ("used", "free")}
         )
+
+    def export_usage(self, compute_usage: Callable[[], FleetUsage]) -> None:
+        """Export the result of a function, which each scrape calls."""
+        self._usage.compute_usage = compute_usage
 
     def show_ensembles(self, states: Iterable[EnsembleState]) -> None:
         """Set the series of each ensemble, and the ensemble counts per condition."""

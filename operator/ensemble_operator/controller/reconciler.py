@@ -75,6 +75,7 @@ class Reconciler:
         self._scope = Scope(sources, scopes or dict.fromkeys(sources, (settings.namespace,)), elections)
         self._memory = Memory(NodeRejections(settings.node_patience_seconds))
         self._cycles = CycleRunner(self._context, self._scope, self._memory, worker)
+        metrics.export_usage(lambda: self._memory.compute_fleet_usage(time.monotonic()))
         self._beat = beat
         self._dirty = asyncio.Event()
         self._stale = False

@@ -71,6 +71,13 @@ class Device:
         return self if share is None else replace(self, name=share.gpu, memory_bytes=share.gpu_bytes, share=None)
 
     @property
+    def fraction(self) -> float:
+        """The part of a whole device that it is. A share counts by its memory."""
+        if self.is_partitioned:
+            return 1 / self.slots
+        return self.memory_bytes / self.whole.memory_bytes if self.share else 1.0
+
+    @property
     def tenant(self) -> str | None:
         """The namespace that shares the GPU, or None if this is not a share."""
         return None if self.share is None else self.share.ensemble.partition("/")[0]

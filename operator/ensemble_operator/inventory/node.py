@@ -131,6 +131,11 @@ class Node:
     closed_gpus: frozenset[str] = frozenset()
     """See `GpuOffer.closed`."""
 
+    @property
+    def total_gpus(self) -> int:
+        """The number of its GPUs, whoever uses them. Those of occupants are both devices and foreign."""
+        return len(self.devices) + self.foreign_gpus - sum(len(occupant.devices) for occupant in self.occupants)
+
 
 @dataclass(frozen=True, slots=True)
 class Inventory:

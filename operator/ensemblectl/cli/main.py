@@ -1250,19 +1250,29 @@ def status(
     namespace: NamespaceOption = None,
     context: ContextOption = None,
     output: OutputOption = OutputFormat.TABLE,
+    *,
+    all_namespaces: Annotated[
+        bool, typer.Option("--all-namespaces", "-A", help="List the ensembles of all namespaces.")
+    ] = False,
 ) -> None:
     """Show the status of ensembles in a cluster: conditions, devices, predicted and observed rate, last failure.
 
     [bold]Examples[/]
 
-        ensemblectl status
+        ensemblectl status -A
 
         ensemblectl status digits -n vision -o json
     """
-    from ensemblectl.cli.commands.status import show_status
+    from ensemblectl.cli.commands.status import show_fleet_status, show_status
     from ensemblectl.client.cluster import connect
 
-    show_status(connect(context, namespace), name, output)
+    if all_namespaces and name is not None:
+        raise typer.BadParameter("expected either a name or --all-namespaces")
+    cluster = connect(context, namespace)
+    if all_namespaces:
+        show_fleet_status(cluster, output)
+    else:
+        show_status(cluster, name, output)
 
 
 def inventory(context: ContextOption = None, output: OutputOption = OutputFormat.TABLE) -> None:

@@ -341,6 +341,23 @@ def test_hpa_takes_over_and_the_conflict_is_reported(start):
     assert bed.reason() == "Active" and len(bed.pods()) >= 3
 
 
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("scale_to_zero", "max_replicas", "reason"),
+    [(True, 1, "Active"), (True, 2, "HpaConflict"), (None, 1, "HpaConflict")],
+)
+def test_hpa_of_keda_is_no_conflict_if_it_only_wakes_the_ensemble(start, scale_to_zero, max_replicas, reason):
+    body = autoscaled()
+    body["spec"]["autoscaling"]["scaleToZero"] = scale_to_zero
+    bed = start(body)
+    bed.store(hpa(True, **SCALED) | {"spec": HPA_TARGET | {"maxReplicas": max_replicas}})
+
+    bed.run(3 * ONE_GPU)
+
+    assert bed.reason() == reason
+    assert (len(bed.pods()) >= 3) == (reason == "Active")
+
+
 @pytest.mark.parametrize(
     "response", ["<html>", "[]", '{"rows": 1}', json.dumps(dict.fromkeys(PodCounters._fields, -1))]
 )

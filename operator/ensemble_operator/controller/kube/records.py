@@ -44,6 +44,7 @@ from ensemble_operator.manifests.revision import (
     SERVED_ANNOTATION,
     SPEC_REVISION_LABEL,
     STATE_ANNOTATION,
+    WARM_NODES_ANNOTATION,
     PodRevision,
     RolloutFailure,
     RolloutState,
@@ -95,6 +96,8 @@ class SpecRevisionRecord:
     """The revision of the pods that serve it."""
     state: RolloutState = field(default_factory=RolloutState)
     runtime: Runtime | None = None
+    warm_nodes: frozenset[str] = frozenset()
+    """See `WARM_NODES_ANNOTATION`."""
 
 
 @lru_cache(maxsize=256)  # most objects have the same one
@@ -138,6 +141,7 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         pod_revision=meta["labels"].get(labels.REVISION, ""),
         state=state,
         runtime=_parse_runtime(annotations.get(RUNTIME_ANNOTATION)),
+        warm_nodes=frozenset(annotations.get(WARM_NODES_ANNOTATION, "").split(",")) - {""},
     )
 
 
@@ -311,6 +315,7 @@ class HpaRecord:
     """Whether it has the metrics to compute a number of replicas."""
     has_scaled: bool
     """Whether it has ever set `spec.replicas`."""
+    max_replicas: int | None
 
 
 def parse_record(resource: Resource, body: Body) -> object | None:
@@ -571,6 +576,7 @@ def _parse_hpa(body: Body) -> HpaRecord | None:
         target=target["name"],
         is_active=conditions.get("ScalingActive") == "True",
         has_scaled=bool(status.get("lastScaleTime")),
+        max_replicas=body["spec"].get("maxReplicas"),
     )
 
 

@@ -122,6 +122,7 @@ class CycleRunner:
         self._is_first = False
         self._prune()
         await self._inventory.store_pool_shapes(result.overview.pool_shapes)
+        self._memory.prices = result.overview.prices
         context.metrics.show_devices(result.overview.devices)
         context.metrics.show_ensembles(self.ensembles.reporter.states.values())
         context.metrics.cycles.observe(time.monotonic() - self._started)

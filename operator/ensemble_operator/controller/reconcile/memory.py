@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.metrics import FleetUsage
+from ensemble_operator.controller.reconcile.usage import compute_usage
 from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.rollout.history import RejectedPod
 from ensemble_operator.controller.rollout.in_place import PodReport
@@ -16,9 +18,12 @@ from ensemble_operator.controller.scheduler.node_faults import NodeFaults
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.scheduler.slow_replicas import PodLoad, SlowReplicas
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
+from ensemble_operator.inventory.prices import NodePrices
 
 _PEAK_SECONDS = 900.0
 """The time in which a peak of the load decays to about a third."""
+_RATE_SECONDS = 150.0
+"""The age at which polled rates count as unknown. Pods are polled at least once a minute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +60,9 @@ class EnsembleProgress:
     peak_rate: float | None = None
     """See `ClusterState.peak_rates`."""
     peak_at: float = 0.0
+    pod_rates: Mapping[str, float] = field(default_factory=dict)
+    """The rows per second of each head pod in the last poll, by UID."""
+    polled_at: float = 0.0
 
     def record_rate(self, rate: float, now: float) -> None:
         """Let the peak decay until `now`, and raise it to the present rate."""
@@ -76,12 +84,16 @@ class Memory:
     """The autoscaler's reports, by ensemble UID."""
     reports: Mapping[str, PodReport] = field(default_factory=dict)
     """The reports of the pods that in-place updates wait for, by UID."""
+    prices: Mapping[str, NodePrices] = field(default_factory=dict)
+    """See `ClusterOverview.prices`."""
 
     def record_loads(self, uid: str, loads: Sequence[PodLoad], now: float) -> bool:
         """Record what an ensemble's head pods have served since their last poll. Return whether a cycle is needed."""
         progress = self.ensembles.get(uid)
         if progress is None or progress.snapshot is None or not loads:
             return False
+        progress.pod_rates = {load.pod.uid: load.rate for load in loads}
+        progress.polled_at = now
         decision = progress.snapshot.decision
         is_first_rate = progress.peak_rate is None
         if len(loads) >= len(decision.placement.plans):  # otherwise a part of the load is unknown
@@ -92,6 +104,20 @@ class Memory:
     def list_peak_rates(self) -> dict[str, float]:
         """Return the value of `ClusterState.peak_rates`."""
         return {uid: progress.peak_rate for uid, progress in self.ensembles.items() if progress.peak_rate is not None}
+
+    def compute_fleet_usage(self, now: float) -> FleetUsage:
+        """Return the usage of all ensembles at the monotonic time `now`."""
+        fleet = {}
+        for progress in self.ensembles.values():
+            snapshot = progress.snapshot
+            if snapshot is None:
+                continue
+            rates = progress.pod_rates if now - progress.polled_at < _RATE_SECONDS else {}
+            usage = compute_usage(
+                snapshot.existing.pods.values(), snapshot.decision.placement.plans, rates, self.prices
+            )
+            fleet[snapshot.record.namespace, snapshot.record.name] = usage
+        return fleet
 
     def _compare_siblings(self, decision: Decision, loads: Sequence[PodLoad], now: float) -> bool:
         siblings = [load for load in loads if load.pod.revision == decision.rollout.pod_revision]

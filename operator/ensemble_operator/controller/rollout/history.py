@@ -17,6 +17,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner
 from ensemble_operator.manifests.revision import (
     SPEC_REVISION_LABEL,
+    WARM_NODES_ANNOTATION,
     RolloutFailure,
     SpecRevision,
     annotate_revision,
@@ -219,7 +220,7 @@ def update_history(
     rollback = decision.rollout.rollback
     upgraded = () if rollback is None else _upgrade_failure(owner, history, rollback)
     if decision.outcome is not Outcome.SERVE or not decision.placement.plans:
-        return HistoryUpdate(upgraded)
+        return HistoryUpdate((*upgraded, *_store_warm_nodes(owner, history, decision.placement.warm_nodes)))
 
     spec_revision = hash_spec_revision(spec, decision.rollout.digests)
     current = next((stored for stored in history if stored.spec_revision == spec_revision), None)
@@ -229,6 +230,14 @@ def update_history(
     if current is not None and find_valid_record(history, spec_revision, spec) is None:
         return HistoryUpdate(upgraded, (*obsolete, current))  # a retry starts with a fresh record
     return HistoryUpdate((*upgraded, *_write_record(owner, spec, decision, history, current, progress)), obsolete)
+
+
+def _store_warm_nodes(owner: Owner, history: Sequence[SpecRevisionRecord], nodes: frozenset[str]) -> tuple[Object, ...]:
+    """Return the last good record with these nodes, unless it has them. At zero replicas, no pod records them."""
+    good = find_last_good(history)
+    if good is None or not nodes or good.warm_nodes == nodes:
+        return ()
+    return (rebuild_record(owner, replace(good, warm_nodes=nodes)),)
 
 
 def _list_obsolete(others: Sequence[SpecRevisionRecord], rollback: Rollback | None) -> tuple[SpecRevisionRecord, ...]:
@@ -310,5 +319,7 @@ def rebuild_record(owner: Owner, stored: SpecRevisionRecord) -> Object:
         state=stored.state,
         runtime=stored.runtime,
     )
+    if stored.warm_nodes:
+        notes[WARM_NODES_ANNOTATION] = ",".join(sorted(stored.warm_nodes))
     data = {"spec": json.loads(stored.content), "digests": dict(stored.digests)}
     return build_revision_object(owner, hashes, notes, stored.ordinal, data)

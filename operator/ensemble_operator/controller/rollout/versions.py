@@ -116,7 +116,9 @@ class VersionSelector:
         good = find_last_good(self.history)
         if good is None or present.get("suspend") or present.get("mode") == Mode.PLAN_ONLY:
             return None
-        if present.get("autoscaling") is not None:
+        autoscaling = present.get("autoscaling")
+        is_at_zero = present.get("replicas") == 0 and autoscaling is not None and autoscaling.get("scaleToZero")
+        if autoscaling is not None and not is_at_zero:
             present["replicas"] = autoscaled_replicas
         # The fault of an invalid spec may be in a field that revisions do not store.
         for omitted in ((), ("rollout",), ("autoscaling",), ("rollout", "autoscaling")):

@@ -15,6 +15,7 @@ from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser, InvalidSpec, parse_ensemble
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod, adopt_pod
+from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import Demand, choose_replica_indices
@@ -219,6 +220,8 @@ class EnsembleMemory:
     """The desired replicas, or None until they are recovered from the pods."""
     gpu_members: dict[int, frozenset[str]] | None = None
     """By replica, the members that last ran on GPUs, or None until they are recovered from the history."""
+    warm_nodes: frozenset[str] = frozenset()
+    """The nodes on which it last served."""
     preemptor: str | None = None
     """The ensemble that preempted it, or an empty string. None until it is recovered from the status."""
     hashes: tuple[object, tuple[VersionId, SpecRevision]] | None = None
@@ -269,6 +272,16 @@ class EnsembleMemory:
         now = {index: members for index, replica in replicas.items() if (members := _gpu_members(replica))}
         self.gpu_members = {index: known[index] for index in known.keys() - replicas.keys()} | now
         return self.gpu_members
+
+    def update_warm_nodes(self, pods: Iterable[AdoptedPod], history: Iterable[SpecRevisionRecord]) -> frozenset[str]:
+        """Update `warm_nodes` from the ready pods, and return it. After a restart at zero, the `history` has them."""
+        ready = [pod for pod in pods if pod.serving and pod.ready]
+        nodes = frozenset(device.node for pod in ready for device in pod.devices)
+        if nodes:
+            self.warm_nodes = nodes
+        elif not self.warm_nodes and (good := find_last_good(history)) is not None:
+            self.warm_nodes = good.warm_nodes
+        return self.warm_nodes
 
     def update_preemptor(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
         """Return the ensemble that preempted this one, while this one waits and the other is in `present`.

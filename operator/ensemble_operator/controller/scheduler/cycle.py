@@ -112,6 +112,7 @@ from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.prices import compute_node_prices
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.usage import PriorityClass
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
@@ -384,6 +385,9 @@ class _SchedulingCycle:
         """Return the draft with its device request, or with its plans if the devices are simulated."""
         offer = context.offer
         is_fallback = draft.decision.outcome is Outcome.FALL_BACK
+        is_at_zero = demand.spec.replicas == 0 and demand.spec.autoscaling is None
+        if is_at_zero and not is_fallback:
+            return self._release_devices(draft, demand)
         kinds = list_planning_devices((d for replica in demand.held.values() for d in replica.devices), offer)
         if not kinds:
             return draft.wait(explain_no_devices(context.constraints, self._capacity))
@@ -403,6 +407,15 @@ class _SchedulingCycle:
         if autoscaling is not None:
             request = keep_scale(demand, request, autoscaling)
         return replace(draft, request=(demand, request))
+
+    def _release_devices(self, draft: Draft, demand: Demand) -> Draft:
+        """Return the draft of an ensemble with zero replicas. It lacks nothing, even if its nodes have been removed."""
+        memory = self._cache.ensembles[demand.record.uid]
+        memory.store_replicas(demand.spec_revision, {})
+        memory.is_waiting = False
+        memory.preemptor = ""
+        placement = replace(draft.decision.placement, warm_nodes=demand.warm_nodes)
+        return draft.update(placement=placement, shortage=Shortage())
 
     def _request_autoscaled(self, draft: Draft, demand: Demand, problem: Problem, offer: AvailableDevices) -> Draft:
         """Request the size and the number of replicas that the autoscaler chose."""
@@ -605,6 +618,7 @@ class _SchedulingCycle:
             accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
             stuck=find_stuck_replicas(held, pods, avoid),
+            warm_nodes=memory.update_warm_nodes(pods, self._cluster.spec_revisions.get(record.uid, ())),
             slow=find_slow_replicas(held, pods, faults),
             injected=self._pods.injected[record.namespace],
             runtime_release=find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), pod_revision),
@@ -772,7 +786,8 @@ class _SchedulingCycle:
             if n.pool is None and ((d.node, d.name) in used or not n.occupants or not self._capacity.get_occupant(d))
         )
         needs_cycle = self._needs_cycle or any(decision.scaling.is_sizing for decision in self._decisions.values())
-        return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle)
+        prices = compute_node_prices(self._inventory.nodes)
+        return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle, prices)
 
 
 def _check_against_served(

@@ -102,6 +102,8 @@ class Demand:
     """See `DeviceRequest.avoided_nodes`."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
+    warm_nodes: frozenset[str] = frozenset()
+    """The nodes on which it last served."""
     slow: frozenset[int] = frozenset()
     """See `MovePolicy.slow`."""
     injected: tuple[int, int] = (0, 0)
@@ -129,6 +131,11 @@ class Demand:
     def max_surge(self) -> int:
         """The number of replicas that may have a replacement starting beside them."""
         return 0 if self.no_surge else self.spec.rollout.surge_limit(self.spec.replicas)
+
+    @property
+    def wake_nodes(self) -> frozenset[str]:
+        """The nodes to prefer for a start from zero. The replicas of a running ensemble are packed instead."""
+        return frozenset() if self.ready_pods else self.warm_nodes
 
 
 def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> NodeConstraints:
@@ -267,6 +274,7 @@ def build_request(
         host=host,
         moves=moves,
         avoided_nodes=demand.avoid,
+        warm_nodes=demand.wake_nodes,
         vacated=demand.vacated,
         plan_only=spec.mode is Mode.PLAN_ONLY,
     )

@@ -209,8 +209,7 @@ class Ledger:
         node = self.nodes[name]
         if not node.devices:
             return 1 - self._millis[name] / max(1, node.cpu_millis)
-        total = len(node.devices) + node.foreign_gpus - sum(len(occupant.devices) for occupant in node.occupants)
-        return (len(node.devices) - len(self._gpus[name]) + node.foreign_gpus) / total
+        return (len(node.devices) - len(self._gpus[name]) + node.foreign_gpus) / node.total_gpus
 
     def count_free(
         self, node: str, constraints: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0

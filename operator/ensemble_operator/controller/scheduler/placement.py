@@ -29,7 +29,7 @@ Solve = Callable[[Problem], Plan]
 FitCheck = Callable[[Counter[DeviceClass]], bool]
 """Checks that a choice of devices also has the host cores that it needs."""
 
-_NodeRank = tuple[bool, tuple[int, int], int]
+_NodeRank = tuple[bool, tuple[int, int], int, bool]
 
 ZONE = "topology.kubernetes.io/zone"
 _MAX_CANDIDATES = 4
@@ -237,7 +237,8 @@ def _place_on_offers(
     for node, count in siblings.items():
         in_zone[zones.get(node, "")] += count
     scores = _score_preferences(request.constraints, ledger, offers)
-    ranking = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone, scores)
+    current_nodes = frozenset(node for node, _, _ in running)
+    ranking = _NodeRanking(current_nodes, siblings, zones, in_zone, scores, request.warm_nodes)
     found, errors = [], list[EnsembleError]()
     for node, choice in _single_node_choices(request, alike, ranking, speeds):
         try:
@@ -346,7 +347,7 @@ def _can_pair_with(member: PlanMember, kind: DeviceClass) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _NodeRanking:
-    """Ranks nodes for a replica: its current ones, preferred ones, then the zone and node with the fewest siblings."""
+    """Ranks nodes for a replica: current ones, preferred ones, those with the fewest siblings, then warm ones."""
 
     current_nodes: frozenset[str]
     siblings: Mapping[str, int]
@@ -356,10 +357,11 @@ class _NodeRanking:
     """Number of sibling replicas by zone."""
     scores: Mapping[str, int]
     """The score of the preferred node affinity, by node."""
+    warm_nodes: frozenset[str]
 
     def __call__(self, node: str) -> _NodeRank:
         location = -self.scores.get(node, 0), self.in_zone.get(self.zones.get(node, ""), 0)
-        return node not in self.current_nodes, location, self.siblings.get(node, 0)
+        return node not in self.current_nodes, location, self.siblings.get(node, 0), node not in self.warm_nodes
 
 
 def _score_preferences(constraints: NodeConstraints, ledger: Ledger, nodes: Iterable[str]) -> dict[str, int]:

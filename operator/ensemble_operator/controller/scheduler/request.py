@@ -233,6 +233,8 @@ class DeviceRequest:
     moves: MovePolicy = field(default_factory=MovePolicy)
     avoided_nodes: frozenset[str] = frozenset()
     """Nodes that rejected one of its pods despite free capacity, or on which one did not work. They are tried last."""
+    warm_nodes: frozenset[str] = frozenset()
+    """While it has no ready pod, the nodes on which it last served. They have its image, and may cache its models."""
     vacated: frozenset[Slot] = frozenset()
     """`Grant.vacated` of the last cycle. While their pods exist, no further replica moves for this ensemble."""
     plan_only: bool = False

@@ -146,6 +146,8 @@ def _is_warning(condition: _RawCondition, *, fewer: bool) -> bool:
         return reason == "AwaitingPromotion" or (reason in _STALLED_REASONS and condition["status"] == "False")
     if kind is ConditionType.SUSPENDED or _is_healthy(condition) or condition["status"] == "Unknown":
         return False
+    if reason == "NoCopies":  # scaling to zero is routine
+        return False
     return reason not in _TRANSIENT_REASONS and (reason not in _STARTUP_REASONS or fewer)
 
 

@@ -29,22 +29,46 @@ def show_status(cluster: Cluster, name: str | None, output: OutputFormat) -> Non
         emit(output, documents, lambda: _render_list(ensembles, cluster.namespace))
 
 
+def show_fleet_status(cluster: Cluster, output: OutputFormat) -> None:
+    """Print one line for each ensemble in the cluster.
+
+    Raises:
+        EnsembleError: The API request failed.
+    """
+    ensembles = cluster.all_ensembles()
+    emit(output, [_document(body) for body in ensembles], lambda: _render_fleet(ensembles))
+
+
 def _document(body: KubeObject) -> dict[str, Any]:
     identity = {key: body["metadata"][key] for key in ("namespace", "name")}
     return identity | {"stale": is_stale(body), "status": get_status(body)}
 
 
 def _render_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
-    unit = "items" if any(body["spec"].get("transforms") for body in ensembles) else "rows"
-    columns = ["name", "ready", "reason", "members", "replicas", "devices", "nodes", f"planned {unit}/s", "observed"]
     rows = [_summary_row(body, get_status(body)) for body in ensembles]
-    return titled_table(f"Ensembles in namespace {namespace}", columns, rows, left=3)
+    return titled_table(f"Ensembles in namespace {namespace}", _list_columns(ensembles), rows, left=3)
+
+
+def _render_fleet(ensembles: list[KubeObject]) -> RenderableType:
+    rows = [[body["metadata"]["namespace"], *_summary_row(body, get_status(body))] for body in ensembles]
+    return titled_table("Ensembles in all namespaces", ["namespace", *_list_columns(ensembles)], rows, left=4)
+
+
+def _list_columns(ensembles: list[KubeObject]) -> list[str]:
+    unit = "items" if any(body["spec"].get("transforms") for body in ensembles) else "rows"
+    return ["name", "ready", "reason", "members", "replicas", "devices", "nodes", f"planned {unit}/s", "observed"]
+
+
+def _get_desired_replicas(body: KubeObject) -> int:
+    """Return the autoscaler's number of replicas, or else that of the spec."""
+    scale = get_status(body).get("autoscaling") or body["spec"]
+    return int(scale.get("replicas", 1))
 
 
 def _summary_row(body: KubeObject, status: Mapping[str, Any]) -> list[str]:
     conditions = {c["type"]: c["status"] for c in status.get("conditions") or ()}
     ready = "stale" if is_stale(body) else conditions.get("Ready", "Unknown")
-    replicas = f"{status.get('readyReplicas', 0)}/{body['spec'].get('replicas', 1)}"
+    replicas = f"{status.get('readyReplicas', 0)}/{_get_desired_replicas(body)}"
     counts = [str(status.get(field, _NONE)) for field in ("members", "devices", "nodes")]
     reason = status.get("reason") or ""
     return [body["metadata"]["name"], ready, reason, counts[0], replicas, *counts[1:], *_format_rates(status)]
@@ -71,7 +95,7 @@ def _render_details(body: KubeObject) -> RenderableType:
 
 def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
     predicted, observed = _format_rates(status)
-    replicas = f"{status.get('readyReplicas', 0)} of {body['spec'].get('replicas', 1)}"
+    replicas = f"{status.get('readyReplicas', 0)} of {_get_desired_replicas(body)}"
     yield f"{body['metadata']['name']}: {status.get('members', '0')} members, {replicas} replicas ready"
     if is_stale(body):
         yield "the operator has not observed the current spec yet; this status describes an earlier one"
