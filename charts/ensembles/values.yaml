@@ -196,7 +196,7 @@ metrics:
     # Additional labels, by which Prometheus selects the monitor.
     labels: {}
   prometheusRule:
-    # Create a PrometheusRule with the alerts.
+    # Create a PrometheusRule with the alerts and the recording rules.
     enabled: false
     # Additional labels, by which Prometheus selects the rule.
     labels: {}

@@ -90,3 +90,41 @@ tests:
             exp_annotations:
               summary: Engine onnx.stream.cuda-graph of member m in a/e was demoted.
               description: It failed or returned wrong results, so a slower engine or the reference model serves. Check the pod's log.
+  # An ensemble that is scaled to zero after ten minutes. Its pod stops reporting.
+  - interval: 1m
+    input_series:
+      - {series: 'ensemble_ready{namespace="a", ensemble="asleep", pod="x"}', values: "1x9 0 stale"}
+      - {series: 'ensembles_operator_ensemble_ready{namespace="a", ensemble="asleep"}', values: "1x9 0x50"}
+      - {series: 'ensembles_operator_ensemble_ready_replicas{namespace="a", ensemble="asleep"}', values: "1x9 0x50"}
+      - {series: 'ensembles_operator_ensemble_desired_replicas{namespace="a", ensemble="asleep"}', values: "1x9 0x50"}
+    alert_rule_test:
+      - {eval_time: 16m, alertname: EnsembleNotReady, exp_alerts: []}
+      - {eval_time: 55m, alertname: EnsembleNotReady, exp_alerts: []}
+      - {eval_time: 55m, alertname: EnsembleReplicasMissing, exp_alerts: []}
+  # Recording rules. For half an hour, "day" serves at a quarter of the capacity of two GPUs that cost 3.6 an hour, and
+  # then it is at zero. "mixed" is overloaded, and also has a device without a price. "unused" serves no row.
+  - interval: 1m
+    input_series:
+      - {series: 'ensembles_operator_ensemble_devices{namespace="a", ensemble="day", type="T4", kind="GPU"}', values: "_x10 2x29 stale"}
+      - {series: 'ensembles_operator_ensemble_hourly_price{namespace="a", ensemble="day", type="T4", kind="GPU"}', values: "_x10 3.6x29 stale"}
+      - {series: 'ensembles_operator_ensemble_capacity{namespace="a", ensemble="day", type="T4", kind="GPU"}', values: "_x10 2000x29 stale"}
+      - {series: 'ensembles_operator_ensemble_observed_rate{namespace="a", ensemble="day", type="T4", kind="GPU"}', values: "_x10 500x29 stale"}
+      - {series: 'ensembles_operator_ensemble_devices{namespace="a", ensemble="mixed", type="T4", kind="GPU"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_hourly_price{namespace="a", ensemble="mixed", type="T4", kind="GPU"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_capacity{namespace="a", ensemble="mixed", type="T4", kind="GPU"}', values: "100x60"}
+      - {series: 'ensembles_operator_ensemble_observed_rate{namespace="a", ensemble="mixed", type="T4", kind="GPU"}', values: "110x60"}
+      - {series: 'ensembles_operator_ensemble_devices{namespace="a", ensemble="mixed", type="cpu-1", kind="CPU"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_devices{namespace="a", ensemble="unused", type="cpu-1", kind="CPU"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_hourly_price{namespace="a", ensemble="unused", type="cpu-1", kind="CPU"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_capacity{namespace="a", ensemble="unused", type="cpu-1", kind="CPU"}', values: "100x60"}
+      - {series: 'ensembles_operator_ensemble_observed_rate{namespace="a", ensemble="unused", type="cpu-1", kind="CPU"}', values: "0x60"}
+    promql_expr_test:
+      - eval_time: 60m
+        expr: ensemble_type:idle_gpu_hours:sum1h
+        exp_samples:
+          - {labels: 'ensemble_type:idle_gpu_hours:sum1h{namespace="a", ensemble="day", type="T4"}', value: 0.75}
+          - {labels: 'ensemble_type:idle_gpu_hours:sum1h{namespace="a", ensemble="mixed", type="T4"}', value: 0}
+      - eval_time: 60m
+        expr: round(ensemble:cost_per_million_rows:ratio1h, 0.001)
+        exp_samples:
+          - {labels: '{namespace="a", ensemble="day"}', value: 2}

@@ -243,7 +243,7 @@ def test_dashboards_are_complete(helm: Helm) -> None:
     maps = of_kind(helm.template(EVERYTHING), "ConfigMap")
     found = [o for o in maps if "grafana_dashboard" in o["metadata"].get("labels", {})]
     boards = [json.loads(text) for o in found for text in o["data"].values()]
-    assert {board["title"] for board in boards} == {"Ensembles", "Ensemble operator"}
+    assert {board["title"] for board in boards} == {"Ensembles", "Ensemble fleet", "Ensemble operator"}
     for board in boards:
         panels = board["panels"]
         assert len({panel["id"] for panel in panels}) == len(panels)

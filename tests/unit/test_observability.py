@@ -11,7 +11,7 @@ from ensemble_operator.controller.metrics import Metrics
 
 ROOT = Path(__file__).parents[2]
 FILES = ROOT / "charts" / "ensembles" / "files"
-METRIC = re.compile(r"\b(ensembles?_[a-z_]+[a-z])\b(?!\s*=)")
+METRIC = re.compile(r"\b(ensembles?[_:][a-z0-9_:]+[a-z])\b(?!\s*=(?!=))")
 
 
 def list_operator_metrics() -> set[str]:
@@ -24,8 +24,14 @@ def list_runtime_metrics() -> set[str]:
     return set(re.findall(r"`(ensemble_\w+)`", (ROOT / "docs" / "reference/metrics.md").read_text()))
 
 
+def read_recording_rules() -> dict[str, str]:
+    """Return the expressions by the name of their series."""
+    groups = yaml.safe_load((FILES / "recording-rules.yaml").read_text())["groups"]
+    return {rule["record"]: rule["expr"] for group in groups for rule in group["rules"]}
+
+
 def list_known_metrics() -> set[str]:
-    names = list_operator_metrics() | list_runtime_metrics()
+    names = list_operator_metrics() | list_runtime_metrics() | set(read_recording_rules())
     return names | {f"{name}_{suffix}" for name in names if name.endswith("_seconds") for suffix in ("bucket", "count")}
 
 
@@ -33,6 +39,7 @@ def expressions() -> dict[str, str]:
     """Return every query, by its location."""
     alerts = yaml.safe_load((FILES / "alerts.yaml").read_text())
     found = {rule["alert"]: rule["expr"] for group in alerts["groups"] for rule in group["rules"]}
+    found |= read_recording_rules()
     for path in sorted((FILES / "dashboards").glob("*.json")):
         board = json.loads(path.read_text())
         for panel in board["panels"]:
@@ -57,6 +64,11 @@ def test_autoscaler_uses_existing_metric() -> None:
 def test_every_metric_list_operator_metrics_is_explained() -> None:
     page = (ROOT / "docs" / "reference/metrics.md").read_text()
     assert list_operator_metrics() == set(re.findall(r"^\| `(ensembles_operator_\w+)`", page, flags=re.MULTILINE))
+
+
+def test_every_recording_rule_is_explained() -> None:
+    page = (ROOT / "docs" / "reference/metrics.md").read_text()
+    assert set(read_recording_rules()) == set(re.findall(r"^\| `(\w+:[\w:]+)`", page, flags=re.MULTILINE))
 
 
 def test_every_alert_has_a_remedy() -> None:

@@ -71,6 +71,8 @@ metadata:
     {{- include "ensembles.labels" $ | nindent 4 }}
     {{- with .labels }}{{ toYaml . | nindent 4 }}{{- end }}
 spec:
-  {{- $.Files.Get "files/alerts.yaml" | nindent 2 }}
+  {{- $alerts := $.Files.Get "files/alerts.yaml" | fromYaml }}
+  {{- $recordings := $.Files.Get "files/recording-rules.yaml" | fromYaml }}
+  groups: {{- concat $alerts.groups $recordings.groups | toYaml | nindent 4 }}
 {{- end }}
 {{- end }}
