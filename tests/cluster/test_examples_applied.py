@@ -14,12 +14,15 @@ import yaml
 from support.testbed.controlplane import ControlPlane
 
 ROOT = Path(__file__).parents[2]
+ADD_ON_KIND = re.compile(r"^apiVersion: (gateway\.networking\.k8s\.io|(http\.)?keda\.sh)/", re.MULTILINE)
+"""These kinds need the CRDs of an add-on."""
 
 
 def shown() -> Iterator[Any]:
     for path in sorted((ROOT / "examples" / "kubernetes").glob("*.yaml")):
-        if "gateway.networking.k8s.io/" not in path.read_text():  # these kinds need the Gateway API's CRDs
-            yield pytest.param(path.read_text(), id=path.stem)
+        documents = path.read_text().split("\n---\n")
+        if known := [text for text in documents if not ADD_ON_KIND.search(text)]:
+            yield pytest.param("\n---\n".join(known), id=path.stem)
     for page in sorted((ROOT / "docs").rglob("*.md")):
         for i, text in enumerate(re.findall(r"```yaml\n(apiVersion:.*?)```", page.read_text(), flags=re.DOTALL)):
             if ".fluxcd.io/" not in text:  # an API server has that kind only with Flux

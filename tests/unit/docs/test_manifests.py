@@ -29,6 +29,7 @@ OTHERS = {
     "HTTPRoute",
     "HorizontalPodAutoscaler",
     "Ingress",
+    "InterceptorRoute",
     "Kustomization",
     "NetworkPolicy",
     "PersistentVolume",
@@ -36,6 +37,7 @@ OTHERS = {
     "Pod",
     "PriorityClass",
     "ResourceQuota",
+    "ScaledObject",
     "Secret",
     "StorageClass",
 }
