@@ -6,7 +6,7 @@
   `.requests(user, since=mark)` reads the audit log. `.restart_apiserver()`, `.without_apiserver()` and
   `.held(plane.etcd)` inject faults.
 - `kwok` (package): the same control plane with KWOK, which simulates nodes and their pods: `.add(gpu_node(...))`.
-- `helm`, `promtool` and `prometheus` (session): the real programs, which need no cluster.
+- `helm`, `promtool`, `prometheus` and `traefik` (session): the real programs.
 - `testbed.faults.FaultyProxy(plane.url, plane.ca)`: a proxy that rejects an operator's requests and cuts its watches.
 - `namespace`: a new namespace, deleted after the test.
 - `space`: a namespace with profiles of the members a, b and c, watched by the real `operator` (module). A test module
@@ -74,6 +74,12 @@ def promtool() -> Path:
 def prometheus() -> Path:
     """Prometheus' server, for `testbed.add_ons.run_prometheus`."""
     return _programs("prometheus")["prometheus"]
+
+
+@pytest.fixture(scope="session")
+def traefik() -> Path:
+    """Traefik, for `testbed.add_ons.run_traefik`."""
+    return _programs("traefik")["traefik"]
 
 
 @pytest.fixture(scope="session")

@@ -58,7 +58,7 @@ def _run(program: Program) -> Iterator[Program]:
 
 
 @contextmanager
-def run_traefik(plane: ControlPlane, namespace: str) -> Iterator[int]:
+def run_traefik(program: Path, plane: ControlPlane, namespace: str) -> Iterator[int]:
     """Serve a Gateway named `public` in a namespace, and yield its port on 127.0.0.1."""
     plane.install_crds(provide_gateway_api())
     (port,) = free_ports(1)
@@ -70,7 +70,7 @@ def run_traefik(plane: ControlPlane, namespace: str) -> Iterator[int]:
         plane.admin.apply(body)
 
     command = [
-        binaries.provide(["traefik"], print)["traefik"],
+        program,
         f"--entrypoints.web.address=127.0.0.1:{port}",
         f"--providers.kubernetesgateway.namespaces={namespace}",
         "--providers.providersthrottleduration=100ms",

@@ -65,6 +65,7 @@ FIXTURES = {
     "helm": ("helm",),
     "promtool": ("promtool",),
     "prometheus": ("prometheus",),
+    "traefik": ("traefik",),
     "kubeconform": ("kubeconform",),
 }
 """The programs that the fixtures of tests/cluster need."""

@@ -100,3 +100,11 @@ def test_ingress_and_gateway_examples_name_ports_of_the_service() -> None:
         assert route["spec"]["rules"][0]["backendRefs"] == [{"name": "digits", "port": ports[name]}]
     (path,) = yaml.safe_load((folder / "ingress.yaml").read_text())["spec"]["rules"][0]["http"]["paths"]
     assert path["backend"]["service"] == {"name": "digits", "port": {"name": "http"}}
+
+
+@pytest.mark.parametrize("serving", [{}, {"modelName": "stable"}], ids=["unset", "set"])
+def test_model_name_reaches_the_head_only_if_it_is_set(serving: dict[str, str]) -> None:
+    config = json.loads(objects(**serving)["ConfigMap"][0]["data"]["config.json"])
+
+    assert {name: value for name, value in config["serving"].items() if name == "modelName"} == serving
+    assert config["name"] == make_ensemble().metadata.name
