@@ -78,6 +78,7 @@ SECONDS = {
     "containerd": 60,
     "coredns": 90,
     "promtool": 60,
+    "keda": 290,
 }
 """About how long the first build of a program takes on two cores, its modules' download included."""
 _OTHER_SECONDS = 20
