@@ -90,8 +90,10 @@ GENERATED = ("examples/digits/build", "benchmarks/wheels")
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_named_files_exist(page: Path) -> None:
-    """Paths are relative to the root, to a package or to the page."""
-    folders = (page.parent, ROOT, ROOT / "runtime", ROOT / "runtime" / "ensemble_runtime", ROOT / "operator")
+    """Paths are relative to the root, to a package, to the page, or to the part of the operator that it describes."""
+    control_plane = ROOT / "operator" / "ensemble_operator"
+    folders = [page.parent, ROOT, ROOT / "runtime", ROOT / "runtime" / "ensemble_runtime", ROOT / "operator"]
+    folders += [control_plane, control_plane / "planner", control_plane / "controller"]
     named = re.findall(
         r"`((?:\w+/)+\w+\.(?:py|tsv)|(?:tests|operator|runtime|benchmarks|charts|examples|tools)/[\w./-]+)`",
         page.read_text(),

@@ -42,7 +42,7 @@ def encode_explanations(
     parameters = {name: value for name, value in (("hint", request.hint), ("revision", revision)) if value}
     document: dict[str, Any] = {"id": request.id} if request.id else {}
     if request.v1_key is None:
-        document |= {"model_name": config.name, "model_version": config.version}
+        document |= {"model_name": config.model_name, "model_version": config.version}
         document["parameters"] = parameters | {"output": output.spec.name}
         return _encode_tensors(document, records, output, is_binary=any(choice.binary for choice in request.outputs))
     document["explanations"] = [_describe_record(record, columns, output) for record in records]
