@@ -104,7 +104,8 @@ def measure_explanations(effort: Effort) -> Report:
         f"{SHAP.replace('==', ' ')} over LightGBM, on all cores and with encoded arrays. It has "
         f"{theirs['permutations']} permutations, one fewer than it needs to reach our error. Errors are Euclidean "
         f"distances from shap's values for {theirs['reference_permutations']} permutations, relative to those. "
-        f"Predictions are single records at one connection, in {effort.rounds} alternating runs of {effort.seconds:g} s."
+        f"Predictions are single records at one connection, in {effort.rounds} alternating runs of "
+        f"{effort.seconds:g} s."
     )
     return Report(method, HEADER, [["an explanation, ms", *times], ["its error", *errors], *interference])
 

@@ -164,6 +164,12 @@ def global_options(
     context.with_resource(HOSTS.keep_alive())
 
 
+def _check_data_options(data: Path | None, *, has_labels: bool, explain: bool) -> None:
+    for option, is_given in (("--labels", has_labels), ("--explain", explain)):
+        if is_given and data is None:
+            raise typer.BadParameter("requires --data", param_hint=option)
+
+
 def _check_image_options(image: str | None, normalize: Normalization | None, text: bool) -> None:
     """Reject options of `init` that require --image or contradict it."""
     if image is None and normalize is not None:
@@ -356,10 +362,7 @@ def init(
 
     _check_image_options(image, normalize, text)
     images = None if image is None else ImageOptions(parse_image_size(image), normalize)
-    if labels is not None and data is None:
-        raise typer.BadParameter("requires --data", param_hint="--labels")
-    if explain and data is None:
-        raise typer.BadParameter("requires --data", param_hint="--explain")
+    _check_data_options(data, has_labels=labels is not None, explain=explain)
     text_format = _data_options("", decimal, encoding, None, resize=False).text_format
     hints = Hints(
         parse_rule(rule),

@@ -166,7 +166,7 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
         class_lists = (
             (name.partition(".")[2], text) for name, text in parameters.items() if name.startswith("classes.")
         )
-        classes = {output: tuple(json.loads(text or "[]")) for output, text in class_lists}
+        classes = {output: _parse_names(text) for output, text in class_lists}
         specs = (_parse_output(text) for name, text in parameters.items() if name.startswith("output."))
         outputs = {spec.name: spec for spec in specs if spec is not None}
         return ServedModel(
@@ -181,7 +181,7 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
             transforms=_parse_transforms(parameters),
             can_return_members=parameters.get("return_members") != "false",
             max_body_bytes=_parse_limit(parameters.get("max_body_bytes")),
-            explained_columns=tuple(json.loads(parameters.get("explanation.columns") or "[]")),
+            explained_columns=_parse_names(parameters.get("explanation.columns")),
         )
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error
@@ -261,6 +261,10 @@ def _parse_output(text: str | None) -> TensorSpec | None:
         with suppress(ValueError):
             return spec_class.model_validate_json(text or "")
     return None  # a newer server may have further fields; the output is then printed as plain values
+
+
+def _parse_names(text: str | None) -> tuple[str, ...]:
+    return tuple(json.loads(text or "[]"))
 
 
 def _parse_limit(text: str | None) -> int | None:

@@ -14,6 +14,7 @@ from ensemble_operator.manifests.exposure import configure_shard_serving
 from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Listen, Member, ModelSource, RuntimeConfig, Serving
+from ensemble_runtime.config.combination import Cascade
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import count_short_queue_rows, queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
@@ -57,13 +58,18 @@ def read_offline_manifest(file: Path, *, cascade: bool = True, explains: bool = 
     return to_offline_manifest(read_manifest(file), cascade=cascade, explains=explains)
 
 
+def _to_offline_cascade(stages: Cascade | None) -> Cascade | None:
+    if stages is None or not (stages.under_load or stages.audited):
+        return stages
+    return stages.model_copy(update={"under_load": None, "audit": 0.0})
+
+
 def to_offline_manifest(manifest: Manifest, *, cascade: bool = True, explains: bool = False) -> Manifest:
     """Convert a manifest that has been read; see `read_offline_manifest`."""
     spec = manifest.ensemble.spec
     spec, digests = resolve_digests(spec.model_copy(update={"members": tuple(m for m in spec.members if not m.shadow)}))
-    stages, stacking = spec.combination.cascade if cascade else None, spec.combination.model
-    if stages is not None and (stages.under_load or stages.audited):
-        stages = stages.model_copy(update={"under_load": None, "audit": 0.0})
+    stages = _to_offline_cascade(spec.combination.cascade) if cascade else None
+    stacking = spec.combination.model
     if stacking is not None and stacking.sha256 is None:
         stacking = _pin(stacking, fetch_digests([Member(name="stacking", model=stacking)])["stacking"])
     if not cascade and spec.transforms:

@@ -224,6 +224,11 @@ def declare_record(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]:
                 **declare_infinity(arrays),
             )
         )
+    return specs + _declare_tables(layout, samples)
+
+
+def _declare_tables(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]:
+    specs = []
     for index, columns in enumerate(group_by_tensor(layout.columns).values()):
         columns = [_allow_fractions(column, samples) for column in columns]
         floats = [column.name for column in columns if column.type is ColumnType.FLOAT]

@@ -297,8 +297,7 @@ class TensorSpec(Schema):
             self._check_example(example)
         if self.is_unpadded and set(self.column_types or ()) != {ColumnType.TEXT}:
             raise ValueError(f"`columnTypes`: with `maxBytes` above {MAX_PADDED_TEXT_BYTES}, Text needs its own input")
-        if self.positions is not None and len(self.positions) != len(self.columns or (self.name,)):
-            raise ValueError(f"`positions`: got {len(self.positions)}, expected one for each of the `columns`")
+        self._check_positions()
         typed_texts = set(self.columns or ()) if self.text and self.column_types else set()
         for name in self.literal_values or ():
             if name not in typed_texts:
@@ -306,6 +305,10 @@ class TensorSpec(Schema):
                     f"`literalValues`: got '{name[:40]}', expected a column of a BYTES input with `columnTypes`"
                 )
         return self
+
+    def _check_positions(self) -> None:
+        if self.positions is not None and len(self.positions) != len(self.columns or (self.name,)):
+            raise ValueError(f"`positions`: got {len(self.positions)}, expected one for each of the `columns`")
 
     def _check_example(self, example: str) -> None:
         if self.text:

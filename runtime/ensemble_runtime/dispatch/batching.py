@@ -264,6 +264,10 @@ class Batcher:
         if options.priority:
             requests.priority[slot] = options.priority
         self._set_deadlines(pipeline, slot, options, now)
+        self._add_request(lease, options)
+
+    def _add_request(self, lease: RowLease, options: RequestOptions) -> None:
+        """Add a request to those that the next flush queues."""
         if not self._pending and not self._priority and not self._subsets.waiting:
             self._loop.call_soon(self._flush)
         if options.is_background:

@@ -116,6 +116,10 @@ def spell_value(value: object, column_type: str) -> str:
     return "" if value is None or _is_null(value) else _SPELLERS[column_type](value)
 
 
+RowIds = tuple[str | None, ...]
+"""The ID of each row of a request, or None for a row without one. It is empty if the request has none."""
+
+
 def spell_id(value: object) -> str | None:
     """Return an ID as a table of labels would hold it, or None if the value is no ID."""
     if isinstance(value, str):

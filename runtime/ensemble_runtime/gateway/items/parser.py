@@ -61,7 +61,7 @@ class ItemParser(RequestParser):
         self._can_return_members = can_return_members(config)
         self._value_inputs = [index for index, spec in enumerate(signature.inputs) if not spec.media_types]
         value_specs = [signature.inputs[index] for index in self._value_inputs]
-        self._value_decoder = FieldDecoder(value_specs, max_rows, self._optional_columns, self._id_column)
+        self._value_decoder = FieldDecoder(value_specs, max_rows, *self._record_settings)
         self.accepts_files = bool(self._file_inputs)
 
     def parse_file(self, size: int, query: Mapping[str, str], is_v1: bool) -> InferRequest:

@@ -178,8 +178,7 @@ def _read_field(
     name: str, field: Field, spec: TensorSpec, start: int, buffer: int
 ) -> tuple[Datatype, NDArray[Any] | int]:
     """Decode a JSON field, or check the size of a binary one. Return the `datatype` and `source` of its part."""
-    if not spec.text and field.size is None and not field.has_json_elements:
-        field = _parse_number_texts(field)
+    field = _parse_number_texts(field, spec)
     is_same_kind = spec.text == (field.datatype is Datatype.BYTES)
     if field.has_json_elements and not spec.column_types:
         raise bad_request(f"inputs: column '{name}' mixes types; convert it to a single type")
@@ -205,8 +204,10 @@ def _read_field(
     return Datatype.FP32 if spec.datatype is Datatype.BF16 else spec.datatype, to_wire_format(elements)
 
 
-def _parse_number_texts(field: Field) -> Field:
-    """Return a JSON field with numbers in place of the strings that spell them."""
+def _parse_number_texts(field: Field, spec: TensorSpec) -> Field:
+    """Return a JSON field for a numeric input with numbers in place of the strings that spell them."""
+    if spec.text or field.size is not None or field.has_json_elements:
+        return field
     try:
         values = flatten(field.data)
     except ValueError:  # it is deferred, and so holds only numbers, or its decoding will report the fault

@@ -19,8 +19,9 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.columns import DISCARDED, Field, InputPart, read_part
 from ensemble_runtime.gateway.protocol.matching import FieldMatch, FieldMatcher
 from ensemble_runtime.gateway.protocol.packing import NumberPacker, PackedInput, TextPacker
-from ensemble_runtime.gateway.protocol.row_ids import RowIds, describe_id_part, read_id_field, spell_ids
+from ensemble_runtime.gateway.protocol.row_ids import describe_id_part, read_id_field, spell_ids
 from ensemble_runtime.gateway.protocol.v1 import describe_field
+from ensemble_runtime.tables.column_values import RowIds
 from ensemble_runtime.tables.columns import find_columns
 
 _MAX_UNPACKED_VALUES = 32

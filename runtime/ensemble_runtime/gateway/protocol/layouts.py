@@ -133,11 +133,14 @@ class LayoutReader:
         columns = list(instance.values())
         if all(isinstance(column, dict) and BASE64_KEY not in column for column in columns):
             return self._transpose_by_index(instance)
+        return self._transpose_lists(instance)
 
+    def _transpose_lists(self, instance: Mapping[str, Any]) -> list[Record] | None:
+        """Return the rows of `DataFrame.to_dict("list")`, or None if the instance has another layout."""
         # In TensorFlow Serving's format, an array is the tensor of one row.
         if not self._is_table or not self._vector_names.isdisjoint(instance):
             return None
-        if not all(isinstance(column, list | DeferredArray) for column in columns):
+        if not all(isinstance(column, list | DeferredArray) for column in instance.values()):
             return None
         columns = [self._list_column(name, column) for name, column in instance.items()]
         if len(set(map(len, columns))) > 1:

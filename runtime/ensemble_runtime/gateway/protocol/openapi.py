@@ -65,7 +65,8 @@ def openapi_document(config: RuntimeConfig) -> Document:
     paths[INVOCATIONS_PATH] = {"post": _describe_mlflow_operation(config)}
     if config.explanation is not None:
         explain = _operation("V1", "Returns the Shapley values of each record's result.")
-        paths[f"/v1/models/{config.model_name}:explain"] = {"post": explain | {"requestBody": _describe_v1_body(config)}}
+        explain["requestBody"] = _describe_v1_body(config)
+        paths[f"/v1/models/{config.model_name}:explain"] = {"post": explain}
     document: Document = {
         "openapi": "3.1.0",
         "info": {"title": config.name, "version": config.version, "summary": f"ensemblectl {version('ensemblectl')}"},

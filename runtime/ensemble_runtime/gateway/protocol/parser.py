@@ -50,10 +50,10 @@ from ensemble_runtime.gateway.protocol.labels import OptionalLabel
 from ensemble_runtime.gateway.protocol.layouts import BodyFormat, LayoutReader
 from ensemble_runtime.gateway.protocol.mlflow import list_flattened_outputs, name_mlflow_output
 from ensemble_runtime.gateway.protocol.packing import PackedInput
-from ensemble_runtime.gateway.protocol.row_ids import ROW_IDS_PARAMETER, RowIds, parse_row_ids
+from ensemble_runtime.gateway.protocol.row_ids import ROW_IDS_PARAMETER, parse_row_ids
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
-from ensemble_runtime.tables.column_values import spell_id
+from ensemble_runtime.tables.column_values import RowIds, spell_id
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 V = TypeVar("V")
@@ -202,6 +202,12 @@ class InferRequest:
     """Set if the response has explanations in place of the outputs."""
 
 
+def _get_record_settings(config: RuntimeConfig) -> tuple[tuple[str, ...], str | None]:
+    """Return the optional columns and the ID column."""
+    log = config.serving.prediction_log
+    return config.serving.optional_columns or (), None if log is None else log.id_column
+
+
 class RequestParser:
     """Validates requests against one ensemble's tensors, members and limits."""
 
@@ -238,12 +244,10 @@ class RequestParser:
         self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in self._specs)
         self._max_pixels = config.serving.max_body_mib * PIXELS_PER_MIB
         self._column_count = sum(len(spec.columns or ()) for spec in self._specs)
-        log = config.serving.prediction_log
-        self._id_column = None if log is None else log.id_column
-        self._optional_columns = config.serving.optional_columns or ()
-        self.decoder = FieldDecoder(self._specs, max_rows, self._optional_columns, self._id_column)
+        self._record_settings = _get_record_settings(config)
+        self.decoder = FieldDecoder(self._specs, max_rows, *self._record_settings)
         self._layouts = LayoutReader(self._specs, max_rows)
-        self._csv_reader = CsvBodyReader(self._specs, max_rows, self._optional_columns, self._id_column)
+        self._csv_reader = CsvBodyReader(self._specs, max_rows, *self._record_settings)
         self._config = config
 
     def check_commas(self, found: int) -> None:

@@ -10,16 +10,13 @@ import orjson
 from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.gateway.protocol.columns import DISCARDED, Field, InputPart
 from ensemble_runtime.gateway.protocol.json_tensors import list_elements
-from ensemble_runtime.tables.column_values import spell_id
+from ensemble_runtime.tables.column_values import RowIds, spell_id
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
 REQUEST_ID_HEADER = "x-request-id"
 REQUEST_HEADERS = (*TRACE_HEADERS, REQUEST_ID_HEADER)
 """The headers that identify one request, and so differ in each."""
 ROW_IDS_PARAMETER = "row_ids"
-
-RowIds = tuple[str | None, ...]
-"""The ID of each row of a request, or None for a row without one. It is empty if the request has none."""
 
 
 def spell_ids(values: Iterable[object]) -> RowIds:

@@ -27,9 +27,10 @@ from ensemble_runtime.gateway.protocol.packing import (
     write_packed,
 )
 from ensemble_runtime.gateway.protocol.parser import InferRequest
-from ensemble_runtime.gateway.protocol.row_ids import RowIds, read_id_part
+from ensemble_runtime.gateway.protocol.row_ids import read_id_part
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, convert_values
+from ensemble_runtime.tables.column_values import RowIds
 from ensemble_runtime.util.wire_elements import decode_texts, decode_texts_into, from_bf16, validate_texts
 
 _MAX_INLINE_PARTS = 256

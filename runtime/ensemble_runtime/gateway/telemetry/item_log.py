@@ -36,7 +36,6 @@ from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import ItemLease
-from ensemble_runtime.gateway.protocol.row_ids import RowIds
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.prediction_log import (
     OBJECT_BYTES,
@@ -50,6 +49,7 @@ from ensemble_runtime.gateway.telemetry.prediction_log import (
     view_outputs,
 )
 from ensemble_runtime.shm.versions import LiveVersion
+from ensemble_runtime.tables.column_values import RowIds
 
 _MAX_VALUE_BYTES = 256 << 10
 """The log has only the digest of a larger file or variable-size tensor."""

@@ -40,12 +40,11 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.gateway.protocol.row_ids import RowIds
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.named_columns import add_named_columns
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.upload import to_location
-from ensemble_runtime.tables.column_values import NULL_TEXT
+from ensemble_runtime.tables.column_values import NULL_TEXT, RowIds
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 
 OBJECT_BYTES = 256
