@@ -63,7 +63,7 @@ def test_cache_key_excludes_trace_headers(parser: HeaderParser) -> None:
         traced = parser.parse(
             head(f"TraceParent: {trace['traceparent']}", "X: 1", f"tracestate:{trace['tracestate']} ")
         )
-        assert traced == replace(plain, trace=trace)
+        assert traced == replace(plain, identifiers=trace)
     assert len(parser._cache) == 1
 
 

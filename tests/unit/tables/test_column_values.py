@@ -27,7 +27,7 @@ def convert(datatype: str, column_type: str, values: Any, **fields: Any) -> list
 @pytest.mark.parametrize(
     ("column_type", "values", "expected"),
     [
-        ("String", ["NA", "null", " a ", b"b"], ["NA", "null", " a ", "b"]),
+        ("String", ["NA", "null", " a ", b"b", 7], ["NA", "null", " a ", "b", "7"]),
         ("Integer", [2**63 + 1, "+007", 3.0, "12.0", Decimal(5)], [str(2**63 + 1), "7", "3", "12", "5"]),
         ("Integer", np.ma.masked_array([2**60 + 1, 0], [False, True]), [str(2**60 + 1), ""]),
         ("Boolean", [True, "FALSE", 1, 0.0], ["true", "false", "true", "false"]),
@@ -92,7 +92,7 @@ def test_numbers_stay_exact() -> None:
         ("BYTES", "Integer", ["1", "NA"]),
         ("BYTES", "Boolean", ["true", "yes"]),
         ("BYTES", "Float", ["1", "1e999"]),
-        ("BYTES", "String", ["a", 7]),
+        ("BYTES", "String", ["a", 7.5]),
         ("BYTES", "Category", ["a", {}]),
         ("BYTES", "String", ["a", "a\0"]),
         ("BYTES", "String", ["a", "\ud800"]),
