@@ -115,7 +115,7 @@ def test_v1_rejects_invalid_requests(served: Any) -> None:
         ({"instances": [1, 2, 3, 4]}, "expected [4]"),
         ({"instances": [[]]}, "expected [4]"),
         ({"instances": [[1, 2, 3, 4], [1, 2, 3]]}, "equal length"),
-        ({"instances": [[1, 2, 3, "4"]]}, "a string"),
+        ({"instances": [[1, 2, 3, "four"]]}, "got text"),
         ({"instances": [[1, 2, 3, 1e39]]}, "FP32"),
         ({"instances": [[1, 2, 3, 4]] * 65}, "64"),
         ({"instances": [{"x": [1, 2, 3, 4]}, 5]}, "instances[1]"),
