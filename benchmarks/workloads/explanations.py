@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,8 @@ from benchmarks.harness.load import Target, wrk
 from benchmarks.harness.servers import ask
 from benchmarks.workloads import records_models as models
 from benchmarks.workloads.records import FOLDS_METHOD, build_requests, read_records, serve_ensemble
+
+sys.path.append(str(Path(__file__).parents[2] / "tests"))
 from support.third_party import SHAP, provide_shap
 
 RECORDS = 8
