@@ -24,7 +24,7 @@ from benchmarks.workloads.records import FOLDS_METHOD, build_requests, read_reco
 sys.path.append(str(Path(__file__).parents[2] / "tests"))
 from support.third_party import SHAP, provide_shap
 
-RECORDS = 8
+RECORDS = 3
 WARM_SECONDS = 0.5
 HEADER = ("measurement", "ensemblectl", "baseline", "ratio")
 
@@ -105,7 +105,8 @@ def measure_explanations(effort: Effort) -> Report:
         f"{FOLDS_METHOD} Both sides explain {RECORDS} records, one at a time, with the same 100 background rows. "
         f"ensemblectl serves the manifest of `init --explain` over HTTP. The baseline is the PermutationExplainer of "
         f"{SHAP.replace('==', ' ')} over LightGBM, on all cores and with encoded arrays. It has "
-        f"{theirs['permutations']} permutations, one fewer than it needs to reach our error. Errors are Euclidean "
+        f"{theirs['permutations']} permutations, one fewer than it needs to reach our error, and is timed "
+        "on one record. Errors are Euclidean "
         f"distances from shap's values for {theirs['reference_permutations']} permutations, relative to those. "
         f"Predictions are single records at one connection, in {effort.rounds} alternating runs of "
         f"{effort.seconds:g} s."

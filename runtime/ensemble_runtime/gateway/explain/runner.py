@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.protocol.parser import InferRequest
 
 Array = NDArray[Any]
 
-_SHARED_FACTOR = 2.5
+_SHARED_FACTOR = 1.5
 """Beside predictions, a chunk takes this many times as long as one row, and a prediction waits at most that long."""
 _EXCLUSIVE_FACTOR = 32.0
 _QUEUE_SHARE = 4
@@ -54,7 +54,7 @@ class ChunkSizer:
         factor = _SHARED_FACTOR if is_shared else _EXCLUSIVE_FACTOR
         if self._row_seconds[factor] == math.inf:
             return 1
-        rows = round(factor * self._request_seconds / self._row_seconds[factor])
+        rows = math.ceil(factor * self._request_seconds / self._row_seconds[factor])  # so that 1 can grow
         return max(1, min(rows, self._max_rows))
 
     def record(self, rows: int, seconds: float, *, is_shared: bool) -> None:
