@@ -161,5 +161,5 @@ def test_chunk_beside_predictions_takes_a_few_times_as_long_as_one_row(request_s
             sizer.record(rows, durations[is_shared] + wait_seconds, is_shared=is_shared)
 
     single = request_seconds + row_seconds
-    assert 2 * single <= durations[True] <= 3 * single
+    assert 1.25 * single <= durations[True] <= 2 * single
     assert durations[False] > 10 * single
