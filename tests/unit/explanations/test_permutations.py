@@ -150,11 +150,11 @@ def test_unknown_output_or_class_is_rejected(parameters, fields, field):
 
 
 @pytest.mark.parametrize(("request_seconds", "row_seconds"), [(2e-4, 1e-5), (0.03, 1e-4), (1e-3, 1e-3)])
-def test_chunk_beside_predictions_takes_a_few_times_as_long_as_one_row(request_seconds, row_seconds):
+def test_chunk_beside_predictions_takes_little_longer_than_one_row(request_seconds, row_seconds):
     sizer = ChunkSizer(max_rows=4096)
     durations = {}
     for is_shared in (False, True):
-        for step in range(20):
+        for step in range(60):
             rows = sizer.count_rows(is_shared=is_shared)
             durations[is_shared] = request_seconds + rows * row_seconds
             wait_seconds = 10 * request_seconds * (step % 2)  # every other chunk queues behind other requests
