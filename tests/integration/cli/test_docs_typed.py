@@ -268,7 +268,7 @@ def test_save_tutorial(empty_terminal: Terminal) -> None:
 @pytest.mark.slow
 def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(BLEND_TUTORIAL)
-    assert float(find_output(printed, "expected.npy")) < 1e-6
+    assert float(find_output(printed, "python -c")) < 1e-6
     assert {"xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
     (command,) = (command for command in printed if "evaluate" in command)
     report = json.loads(empty_terminal.run(f"{command} -o json"))
