@@ -144,7 +144,7 @@ def count_words(page: Path) -> int:
 def test_manual_is_within_its_word_limit() -> None:
     generated = {DOCS / "reference" / name for name in ("cli.md", "manifest.md", "helm-values.md")}
     written = set(DOCS.rglob("*.md")) - generated - set(DOCS.glob("design/*.md"))
-    assert sum(count_words(page) for page in written) <= 43_200
+    assert sum(count_words(page) for page in written) <= 42_750
 
 
 def test_generated_pages_are_up_to_date() -> None:
