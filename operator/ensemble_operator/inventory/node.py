@@ -133,7 +133,7 @@ class Node:
 
     @property
     def total_gpus(self) -> int:
-        """The number of its GPUs, whoever uses them. Those of occupants are both devices and foreign."""
+        """The number of the node's GPUs. Those of occupants are listed as devices and as foreign, but count once."""
         return len(self.devices) + self.foreign_gpus - sum(len(occupant.devices) for occupant in self.occupants)
 
 

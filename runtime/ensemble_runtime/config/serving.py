@@ -20,7 +20,7 @@ MAX_TIMEOUT_MS = 24 * MAX_DURATION_MS
 
 
 class MlflowPredictions(Choice):
-    """What MLflow's route returns for a classifier."""
+    """The result that MLflow's route returns for a classifier."""
 
     LABEL = "Label"
     PROBABILITY = "Probability"

@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 
 class ExplanationService(Protocol):
-    """What requests and updates need from `explain.explainer.Explainer`."""
+    """The methods of `explain.explainer.Explainer` that requests and updates use."""
 
     def start(self, request: InferRequest, lease: Lease, seconds: float) -> asyncio.Task[Response]:
         """Copy a request's records from its lease, and explain them within a timeout."""

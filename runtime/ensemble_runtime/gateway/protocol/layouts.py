@@ -25,7 +25,7 @@ _EXPECTED_BODY = (
 
 
 class BodyFormat(Enum):
-    """How a request's body is read. The route and the Content-Type determine it."""
+    """The format of a request's body, which the route and the Content-Type determine."""
 
     V2 = auto()
     V1 = auto()
