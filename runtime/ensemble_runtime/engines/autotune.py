@@ -411,6 +411,7 @@ class ModelBenchmark(Benchmark[Model]):
         """Run the reference on batches that start with distinct rows. Return none if there are no such rows."""
         random, is_fixed = np.random.default_rng(0), all(spec.fixed for spec in self.inputs)
         distinct: dict[int, DistinctRows] = {}
+        has_only_single_rows = all(size == 1 for size, _ in self.shapes)
         cases = []
         for turn, (size, length) in enumerate(self.shapes):
             length = 1 if is_fixed else length
@@ -426,6 +427,9 @@ class ModelBenchmark(Benchmark[Model]):
                     return []
                 distinct[length] = probe
                 self._typical_outputs.append(probe.tried_outputs)
+            if has_only_single_rows:  # the reference has just computed this very batch
+                cases.append(distinct[length].get_case(turn))
+                continue
             known = distinct[length].inputs
             if self.make_rows is None:
                 batch = [varied_rows(spec, size, length, random) for spec in self.inputs]
@@ -455,10 +459,18 @@ _MARGIN = 2
 
 @dataclass(frozen=True)
 class DistinctRows:
-    """Input rows whose outputs differ, and a subsample of the outputs of all rows from which they were selected."""
+    """Input rows whose outputs differ."""
 
     inputs: list[Array]
+    outputs: list[Array]
     tried_outputs: list[Array]
+    """A subsample of the outputs of all rows from which they were selected."""
+
+    def get_case(self, turn: int) -> tuple[list[Array], list[Array]]:
+        """Return the inputs and outputs of one row as a batch. Consecutive turns have different rows."""
+        index = turn % len(self.inputs[0])
+        row = slice(index, index + 1)
+        return [values[row] for values in self.inputs], [values[row] for values in self.outputs]
 
 
 def find_distinct_rows(
@@ -504,7 +516,7 @@ def find_distinct_rows(
             break
         kept = _select_distinct(tried, tolerance)
         if len(kept) > (1 if best is None else len(best.inputs[0])):
-            best = DistinctRows([x[kept] for x in rows], list(map(subsample_rows, tried)))
+            best = DistinctRows([x[kept] for x in rows], [y[kept] for y in tried], list(map(subsample_rows, tried)))
         is_cut_short = len(tried[0]) < count
         if len(kept) >= (2 if is_slow or is_cut_short else _ENOUGH_ROWS):
             break

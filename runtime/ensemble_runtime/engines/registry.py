@@ -36,6 +36,7 @@ ENGINES: Registry[type[Engine[Any, Any]]] = Registry("ensembles.engines")
 _VERIFIED_SHAPES = ((1, 8), (3, 5), (3, 5), (2, 8))
 """Batch sizes and variable lengths. One repeats, because JIT compilers specialize on the second call of a shape."""
 _SLOW_MODEL_SHAPES = ((1, 8), (2, 8))
+_SINGLE_ROW_SHAPES = ((1, 8), (1, 8), (1, 8))
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
@@ -120,7 +121,10 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
     benchmark.scales = stored.scales
     choices = autotune(subject, target.model, stored.candidates, benchmark, cache=cache, known=stored.engines)
     choice = next(iter(choices.values()))
-    model = benchmark.guard(subject, [choice], choice.result, target.model, cache)
+    selected = choice.result
+    if choice.engine != REFERENCE and _is_limited_to_single_rows(target):
+        selected = FixedBatchModel(selected, 1)  # no other batch size has been verified
+    model = benchmark.guard(subject, [choice], selected, target.model, cache)
     if choice.engine != REFERENCE and target.artifacts.is_enabled:
         try:
             load_engine(choice.engine).store(target, choice.result)
@@ -144,12 +148,26 @@ def _put_on_standby(target: ModelTarget) -> Model:
     return FixedBatchModel(target.model, 1) if can_run_single_rows else target.model
 
 
+def _is_limited_to_single_rows(target: ModelTarget) -> bool:
+    """Return whether an engine gets one row at a time.
+
+    A CPU gains nothing from a batch of large rows. Verifying one would double the peak memory, which the profile
+    records and the pod requests for each cell.
+    """
+    if target.device.kind is not DeviceKind.CPU or target.member.rows_interact:
+        return False
+    tensors = (*target.inputs, *target.outputs)
+    return all(spec.fixed for spec in tensors) and has_large_rows(tensors)
+
+
 def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
     runs_rows_alone = is_fixed and has_large_rows((*target.inputs, *target.outputs))
     is_slow = runs_rows_alone or (on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES)
     usual_sizes = _CPU_SIZES if on_cpu else _GPU_SIZES
-    shapes = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
+    shapes: Sequence[tuple[int, int]] = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
+    if _is_limited_to_single_rows(target):
+        shapes = _SINGLE_ROW_SHAPES
     lengths = {length: find_working_length(target.model, target.inputs, length) for length in dict(shapes).values()}
     benchmark = _MemberBenchmark(
         target.model,

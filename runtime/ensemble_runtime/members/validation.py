@@ -27,7 +27,9 @@ from ensemble_runtime.compare.outputs import measure_scales, relative_difference
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.tolerances import get_rounding_tolerance
+from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.cuda import find_cuda_error
+from ensemble_runtime.engines.autotune import read_cpu_time
 from ensemble_runtime.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -49,6 +51,13 @@ _BATCH_SIZE_KEY = "batches of"
 _Batch = list[Array]
 
 
+class _UnbatchedModel(FixedBatchModel):
+    """A model whose rows run one at a time because they are slow, and not because it has failed the probe."""
+
+    def __init__(self, model: Model) -> None:
+        super().__init__(model, 1)
+
+
 def ensure_row_independence(
     member: Member,
     model: Model,
@@ -62,7 +71,7 @@ def ensure_row_independence(
     Args:
         member: The member; `rowsInteract` skips the check.
         cache: Results of earlier loads.
-        artifacts: Records across starts that a slow model has passed, so that only a failure is probed again.
+        artifacts: Records across starts that a slow model has passed or needs no probe. A failure is probed again.
     """
     if member.rows_interact:
         return model
@@ -75,12 +84,18 @@ def ensure_row_independence(
     if artifacts.read(name) is not None:
         cache[_BATCH_SIZE_KEY] = 0
         return model
-    if cache.is_postponed() and _is_single_row_slow(model, inputs, _SLOW_ROW_SECONDS):
+    unbatched_name = f"{name}, too slow to batch"
+    if artifacts.read(unbatched_name) is not None:
+        cache[_BATCH_SIZE_KEY] = 1
+        return _UnbatchedModel(model)
+    if cache.is_postponed() and _is_single_row_slow(model, inputs, device, _SLOW_ROW_SECONDS):
         # Single rows cannot interact, and batches would gain little. The model is probed when it is autotuned.
         return FixedBatchModel(model, 1)
     found = _probe_row_independence(member, model, inputs, device)
     if found is model and time.monotonic() - started >= _SLOW_PROBE_SECONDS:
         artifacts.write(name, b"")
+    if isinstance(found, _UnbatchedModel):
+        artifacts.write(unbatched_name, b"")
     cache[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
     return found
 
@@ -99,31 +114,40 @@ def copy_row_independence(cache: TuningCache) -> TuningCache:
     return copy
 
 
-def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], seconds: float) -> bool:
+def _read_compute_time(device: Device) -> float:
+    """Return the CPU seconds per core of the device.
+
+    The wall clock would count the members that load on the same core. This thread's clock would miss an engine that
+    computes in threads of its own, as OpenVINO does.
+    """
+    return read_cpu_time() / thread_count(device)
+
+
+def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], device: Device, seconds: float) -> bool:
     """Return whether the model accepts one row, and takes so long for it that the probe would delay the start."""
     random = np.random.default_rng(1)
     row = [random_rows(spec, 1, _PROBE_LENGTH, random) for spec in inputs]
-    started = time.thread_time()  # excludes the members that load on the same core
+    started = _read_compute_time(device)
     outputs = try_predict(model, row)
-    is_slow = time.thread_time() - started >= seconds
+    is_slow = _read_compute_time(device) - started >= seconds
     return is_slow and outputs is not None and all(values.shape[:1] == (1,) for values in outputs)
 
 
 def _is_too_slow_to_batch(model: Model, inputs: Sequence[TensorSpec], device: Device, first_seconds: float) -> bool:
     """A slow first call is repeated, because it may only have compiled the model."""
     was_slow = device.kind is DeviceKind.CPU and first_seconds >= _UNBATCHED_ROW_SECONDS
-    return was_slow and _is_single_row_slow(model, inputs, _UNBATCHED_ROW_SECONDS)
+    return was_slow and _is_single_row_slow(model, inputs, device, _UNBATCHED_ROW_SECONDS)
 
 
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
     random, length = np.random.default_rng(1), find_working_length(model, inputs, _PROBE_LENGTH)
     row, other = ([random_rows(spec, 1, length, random) for spec in inputs] for _ in range(2))
-    started = time.thread_time()
+    started = _read_compute_time(device)
     alone = try_predict(model, row)
     if alone is None:
         return _with_traced_batch_size(member, model, row)
-    if _is_too_slow_to_batch(model, inputs, device, time.thread_time() - started):
-        return FixedBatchModel(model, 1)
+    if _is_too_slow_to_batch(model, inputs, device, _read_compute_time(device) - started):
+        return _UnbatchedModel(model)
     if len(alone[0]) != 1:
         return model  # the first axis is not the batch axis; warm-up reports this
     pair = try_predict(model, _concatenate(other, row))

@@ -21,7 +21,7 @@ from typing import Any, Self
 from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
-from ensemble_runtime.config.sizes import input_mirror_bytes
+from ensemble_runtime.config.sizes import has_large_rows, input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.resources import (
     available_memory,
@@ -311,7 +311,9 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     loaded = 1
     check_length(name, model, subject.inputs)
     rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
-    if subject.is_quick and is_slow_to_warm_up(subject.member, path, device):
+    # A large row takes seconds, to which a first call adds little.
+    can_time_first_call = subject.is_quick or has_large_rows((*subject.inputs, *subject.outputs))
+    if can_time_first_call and is_slow_to_warm_up(subject.member, path, device):
         rows.skip_warm_up(1)  # the server checks the outputs
     if copies == 1:
         costs = _batch_timer(subject, device, rows, cache)

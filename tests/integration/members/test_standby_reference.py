@@ -14,6 +14,7 @@ from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.devices.resources import read_process_memory, trim_heap
 from ensemble_runtime.engines import autotune
 from ensemble_runtime.engines.guard import GuardedModel, unwrap_reference
+from ensemble_runtime.engines.openvino import OpenVinoSession
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE
 
 MIB = 2**20
@@ -126,3 +127,23 @@ def test_idle_model_with_large_rows_holds_no_activations(tmp_path, loaded, spec,
     del model
 
     assert with_model - read_resident_bytes() < 32 * MIB
+
+
+def test_engine_computes_large_rows_one_at_a_time(tmp_path, loaded, spec, timings, monkeypatch):
+    batch_sizes = set()
+    run = OpenVinoSession.run
+
+    def record_run(session, names, inputs, options):
+        batch_sizes.add(len(inputs["x"]))
+        return run(session, names, inputs, options)
+
+    monkeypatch.setattr(OpenVinoSession, "run", record_run)
+    monkeypatch.setattr("ensemble_runtime.engines.openvino.SMALL_MODEL_BYTES", 0)
+    weights = {"w": np.ones((8, 1, 1, 1), np.float32), "v": np.ones((1, 8, 1, 1), np.float32)}
+    path = save_model(tmp_path / "model", WIDENING, weights)
+    model = loaded(path, [spec("x", 1, 1024, 2048)], [spec("y", 1, 1024, 2048)], ModelFormat.ONNX)
+    rows = np.random.default_rng(0).standard_normal((2, 1, 1024, 2048), np.float32)
+
+    np.testing.assert_allclose(model.predict([rows])[0], 8 * np.abs(rows), rtol=1e-5)
+
+    assert batch_sizes == {1}
