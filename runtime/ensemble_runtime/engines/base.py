@@ -38,7 +38,8 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.config import Device, Member, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -82,6 +83,18 @@ class ModelTarget:
         if "bytes" not in self.scratch:  # finding external data reads the whole file
             self.scratch["bytes"] = total_model_bytes(self.path) if self.path.is_file() else 0
         return int(self.scratch["bytes"])
+
+    @property
+    def is_limited_to_single_rows(self) -> bool:
+        """Whether an engine gets one row at a time.
+
+        A CPU gains nothing from a batch of large rows. Verifying one would double the peak memory, which the profile
+        records and the pod requests for each cell.
+        """
+        if self.device.kind is not DeviceKind.CPU or self.member.rows_interact:
+            return False
+        tensors = (*self.inputs, *self.outputs)
+        return all(spec.fixed for spec in tensors) and has_large_rows(tensors)
 
     def require_memory(self, copies: int) -> None:
         """Raise MemoryError unless so many further copies of the weights fit into the free memory."""

@@ -15,6 +15,7 @@ from ensemble_runtime.compare.comparators import Scale
 from ensemble_runtime.compare.outputs import measure_error
 from ensemble_runtime.compare.running_scale import RunningScale
 from ensemble_runtime.compare.tolerances import INT8, widen_for_serving
+from ensemble_runtime.devices.resources import return_free_pages
 from ensemble_runtime.engines.base import UnsupportedBatchError
 from ensemble_runtime.engines.sticky_size import StickyBatchSize
 from ensemble_runtime.engines.tuning_cache import TuningCache
@@ -26,6 +27,8 @@ MAX_FAILURES = 3
 NOT_FINITE = "it returned NaN or infinity"
 
 _MAX_SHAPES = 1024
+_LARGE_SAMPLE_BYTES = 2**24
+"""The comparison of such outputs leaves about their size on the heap, which an idle fold would keep."""
 _SAMPLE_INTERVAL = 200
 """After a sample, the engine computes for this multiple of the sample's time, so samples take 0.5% of the time."""
 _MAX_EXCESS_OUTLIERS = 6
@@ -163,6 +166,8 @@ class GuardedModel:
         outputs = [output.copy() for output in outputs]  # the two models may share buffers
         expected = self.reference.predict(inputs)
         guard.compare(expected, outputs, finished)
+        if sum(output.nbytes for output in outputs) >= _LARGE_SAMPLE_BYTES:
+            return_free_pages()
         return expected if guard.is_demoted else outputs
 
     def _predict_unsupported(self, inputs: Sequence[Array]) -> list[Array]:

@@ -168,7 +168,23 @@ def compile_session(
     del source
     if compute_type == "f32":
         split_long_sums(graph, ov.opset13)
+    if target.is_limited_to_single_rows:
+        _reshape_for_one_row(graph)
     return create_session(_core().compile_model(graph, "CPU", settings)) if _add_index_checks(graph) else None
+
+
+def _reshape_for_one_row(graph: Any) -> None:
+    """Make the inputs static if only their batch axis is dynamic. OpenVINO never frees a dynamic output's buffer."""
+    shapes = {}
+    for index, port in enumerate(graph.inputs):
+        shape = port.get_partial_shape()
+        if shape.rank.is_dynamic:
+            return
+        dynamic_axes = [axis for axis, dimension in enumerate(shape) if dimension.is_dynamic]
+        if dynamic_axes != [0]:
+            return
+        shapes[index] = [1, *shape.get_min_shape()[1:]]
+    graph.reshape(shapes)
 
 
 def _add_index_checks(graph: Any) -> bool:

@@ -122,7 +122,7 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
     choices = autotune(subject, target.model, stored.candidates, benchmark, cache=cache, known=stored.engines)
     choice = next(iter(choices.values()))
     selected = choice.result
-    if choice.engine != REFERENCE and _is_limited_to_single_rows(target):
+    if choice.engine != REFERENCE and target.is_limited_to_single_rows:
         selected = FixedBatchModel(selected, 1)  # no other batch size has been verified
     model = benchmark.guard(subject, [choice], selected, target.model, cache)
     if choice.engine != REFERENCE and target.artifacts.is_enabled:
@@ -148,25 +148,13 @@ def _put_on_standby(target: ModelTarget) -> Model:
     return FixedBatchModel(target.model, 1) if can_run_single_rows else target.model
 
 
-def _is_limited_to_single_rows(target: ModelTarget) -> bool:
-    """Return whether an engine gets one row at a time.
-
-    A CPU gains nothing from a batch of large rows. Verifying one would double the peak memory, which the profile
-    records and the pod requests for each cell.
-    """
-    if target.device.kind is not DeviceKind.CPU or target.member.rows_interact:
-        return False
-    tensors = (*target.inputs, *target.outputs)
-    return all(spec.fixed for spec in tensors) and has_large_rows(tensors)
-
-
 def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
     runs_rows_alone = is_fixed and has_large_rows((*target.inputs, *target.outputs))
     is_slow = runs_rows_alone or (on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES)
     usual_sizes = _CPU_SIZES if on_cpu else _GPU_SIZES
     shapes: Sequence[tuple[int, int]] = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
-    if _is_limited_to_single_rows(target):
+    if target.is_limited_to_single_rows:
         shapes = _SINGLE_ROW_SHAPES
     lengths = {length: find_working_length(target.model, target.inputs, length) for length in dict(shapes).values()}
     benchmark = _MemberBenchmark(

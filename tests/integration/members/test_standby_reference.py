@@ -13,7 +13,7 @@ from onnx import numpy_helper
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.devices.resources import read_process_memory, trim_heap
 from ensemble_runtime.engines import autotune
-from ensemble_runtime.engines.guard import GuardedModel, unwrap_reference
+from ensemble_runtime.engines.guard import EngineGuard, GuardedModel, unwrap_reference
 from ensemble_runtime.engines.openvino import OpenVinoSession
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE
 
@@ -147,3 +147,22 @@ def test_engine_computes_large_rows_one_at_a_time(tmp_path, loaded, spec, timing
     np.testing.assert_allclose(model.predict([rows])[0], 8 * np.abs(rows), rtol=1e-5)
 
     assert batch_sizes == {1}
+
+
+def test_idle_engine_keeps_neither_its_large_output_nor_the_heap_of_a_sample(
+    tmp_path, loaded, spec, timings, monkeypatch
+):
+    monkeypatch.setattr("ensemble_runtime.engines.openvino.SMALL_MODEL_BYTES", 0)
+    graph = "(float[n,1,1024,2048] x) => (float[n,8,1024,2048] y) { y = Conv(x, w) }"
+    path = save_model(tmp_path / "model", graph, {"w": np.ones((8, 1, 1, 1), np.float32)})
+    model = loaded(path, [spec("x", 1, 1024, 2048)], [spec("y", 8, 1024, 2048)], ModelFormat.ONNX)
+    assert isinstance(model, GuardedModel)
+    monkeypatch.setattr(EngineGuard, "is_sample_due", lambda *_: True)
+    row = np.ones((1, 1, 1024, 2048), np.float32)
+    trim_heap()
+    assert model.predict([row])[0].min() == 1
+
+    with_model = read_process_memory()["VmRSS"]
+    del model
+
+    assert with_model - read_resident_bytes() < 32 * MIB
