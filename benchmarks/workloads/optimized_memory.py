@@ -1,4 +1,4 @@
-"""Memory, time to the first response and throughput of an optimized image ensemble, beside another commit.
+"""Memory, time to the first response and throughput of an optimized image ensemble at HEAD, beside another commit.
 
 Environment variables:
   MODELS  a folder that keeps the models, the manifest and each commit's caches (default: build/bench-real)
@@ -25,7 +25,7 @@ from benchmarks.harness.common import Effort, Report, main, progress, ratio, ver
 from benchmarks.harness.load import wrk
 from benchmarks.harness.servers import Server, free_port
 from benchmarks.workloads.commands import BASE, install_commit
-from benchmarks.workloads.real_workloads import CLI, Workload, prepare_images, run_cli
+from benchmarks.workloads.real_workloads import Workload, prepare_images, run_cli
 from ensemblectl.manifest_file import read_manifest
 
 MODELS = Path(os.environ.get("MODELS", "build/bench-real")).resolve()
@@ -69,7 +69,8 @@ def serve(manifest: Path, workload: Workload, environment: dict[str, str], secon
     """Start a server, put it under load, and measure its memory afterwards."""
     port = free_port()
     request = workload.request(f"http://127.0.0.1:{port}", workload.rows[:1])
-    arguments = ["-P", *CLI, "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
+    program = Path(environment["PYTHONPATH"], "bin", "ensemblectl")  # its module differs between commits
+    arguments = ["-P", str(program), "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
     started = time.perf_counter()
     with closing(Server(arguments, environment)) as server:
         server.first_answer(request, TIMEOUT_SECONDS)
@@ -97,10 +98,11 @@ def benchmark(effort: Effort) -> Report:
     manifest = optimize_members(workload)
     runs: dict[str, list[Run]] = {BASE: [], OURS: []}
     with tempfile.TemporaryDirectory() as scratch:
-        site = install_commit(BASE, Path(scratch))
+        base_site = install_commit(BASE, Path(scratch, "base"))
+        our_site = install_commit("HEAD", Path(scratch, "ours"))
         sides = {
-            BASE: {"XDG_CACHE_HOME": str(MODELS / f"cache-{BASE}"), "PYTHONPATH": str(site)},
-            OURS: {"XDG_CACHE_HOME": str(MODELS / "cache-ours")},
+            BASE: {"XDG_CACHE_HOME": str(MODELS / f"cache-{BASE}"), "PYTHONPATH": str(base_site)},
+            OURS: {"XDG_CACHE_HOME": str(MODELS / "cache-ours"), "PYTHONPATH": str(our_site)},
         }
         for environment in sides.values():
             serve(manifest, workload, environment, seconds=1)  # profiles the members, and fills the engine cache
