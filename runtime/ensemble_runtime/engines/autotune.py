@@ -431,10 +431,7 @@ class ModelBenchmark(Benchmark[Model]):
                 cases.append(distinct[length].get_case(turn))
                 continue
             known = distinct[length].inputs
-            if self.make_rows is None:
-                batch = [varied_rows(spec, size, length, random) for spec in self.inputs]
-            else:
-                batch = self.make_rows(size, length, random)
+            batch = self._make_batch(size, length, random)
             for values, rows in zip(batch, known, strict=True):
                 values[: len(rows)] = np.roll(rows, -turn, axis=0)[:size]
             # Copied, because a model may reuse its output buffers.
@@ -442,6 +439,11 @@ class ModelBenchmark(Benchmark[Model]):
             cases.append((batch, outputs))
             self._typical_outputs.append([output[len(known[0]) :] for output in outputs])
         return cases
+
+    def _make_batch(self, size: int, length: int, random: np.random.Generator) -> list[Array]:
+        if self.make_rows is not None:
+            return self.make_rows(size, length, random)
+        return [varied_rows(spec, size, length, random) for spec in self.inputs]
 
 
 UNVERIFIED = "nothing was verified, because the outputs are the same for all synthetic inputs"

@@ -96,8 +96,15 @@ def ensure_row_independence(
         artifacts.write(name, b"")
     if isinstance(found, _UnbatchedModel):
         artifacts.write(unbatched_name, b"")
-    cache[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
+    cache[_BATCH_SIZE_KEY] = _get_required_batch_size(model, found)
     return found
+
+
+def _get_required_batch_size(model: Model, probed: Model) -> int:
+    """Return the batch size for which the probe has wrapped a model, or 0 if it has not."""
+    if probed is not model and isinstance(probed, FixedBatchModel):
+        return probed.size
+    return 0
 
 
 def forget_row_independence(cache: TuningCache) -> None:

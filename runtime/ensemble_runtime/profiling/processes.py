@@ -311,9 +311,7 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     loaded = 1
     check_length(name, model, subject.inputs)
     rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
-    # A large row takes seconds, to which a first call adds little.
-    can_time_first_call = subject.is_quick or has_large_rows((*subject.inputs, *subject.outputs))
-    if can_time_first_call and is_slow_to_warm_up(subject.member, path, device):
+    if _can_time_first_call(subject, path, device):
         rows.skip_warm_up(1)  # the server checks the outputs
     if copies == 1:
         costs = _batch_timer(subject, device, rows, cache)
@@ -336,6 +334,13 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
         pipe.send(size)
         while not pipe.poll():
             compute()
+
+
+def _can_time_first_call(subject: ProfiledMember, path: Path, device: Device) -> bool:
+    """Return whether a warm-up is not worth its time. A large row takes seconds, to which a first call adds little."""
+    if not is_slow_to_warm_up(subject.member, path, device):
+        return False
+    return subject.is_quick or has_large_rows((*subject.inputs, *subject.outputs))
 
 
 def _is_plain_forest(member: Member, model: Model) -> bool:
