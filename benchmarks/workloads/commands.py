@@ -80,6 +80,7 @@ def write_folds(folder: Path) -> None:
 
 def install_commit(commit: str, site: Path) -> Path:
     """Install a commit into a folder, with its own entry points, its bytecode and its tree kernel."""
+    commit = subprocess.check_output(["git", "rev-parse", commit], cwd=ROOT, text=True).strip()  # uv rejects HEAD
     install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation"]
     subprocess.run([*install, "--compile-bytecode", "--target", site, f"git+{ROOT.as_uri()}@{commit}"], check=True)
     compile_kernel = [sys.executable, "-P", "-m", "ensemble_runtime.engines.trees.compiler"]
@@ -124,12 +125,11 @@ def format_row(step: Step, base: list[Cost], ours: list[Cost]) -> list[str]:
 
 def benchmark(effort: Effort) -> Report:
     adopt_orphans()
-    head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True).strip()
     costs: dict[tuple[str, Step], list[Cost]] = defaultdict(list)
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         write_folds(folder)
-        sites = {commit: install_commit(commit, folder / commit) for commit in (BASE, head)}
+        sites = {commit: install_commit(commit, folder / commit) for commit in (BASE, "HEAD")}
         for _ in range(effort.rounds):
             for commit, site in sites.items():
                 for step in STEPS:
@@ -144,7 +144,7 @@ def benchmark(effort: Effort) -> Report:
         "Both commits are installed with bytecode, and use their default engines."
     )
     header = ["Command", f"CPU, {BASE}", "CPU, HEAD", f"Wall, {BASE}", "Wall, HEAD", "Share of the CPU time"]
-    return Report(method, header, [format_row(step, costs[BASE, step], costs[head, step]) for step in STEPS])
+    return Report(method, header, [format_row(step, costs[BASE, step], costs["HEAD", step]) for step in STEPS])
 
 
 if __name__ == "__main__":
