@@ -105,6 +105,45 @@ def test_reference_that_serves_gets_an_ordinary_session(load_dense, monkeypatch)
     assert with_model - read_resident_bytes() > WEIGHTS.nbytes / 2
 
 
+RESIZED_EMBEDDINGS = """(float[n,8,8,384] x) => (float[n,8,8,384] y) {
+    planes = Transpose<perm=[0, 3, 1, 2]>(w)
+    resized = Resize<mode="cubic">(planes, , , sizes)
+    positions = Transpose<perm=[0, 2, 3, 1]>(resized)
+    y = Add(x, positions)
+}"""
+"""DINOv2 interpolates its position embeddings in this way."""
+
+
+@pytest.mark.parametrize("is_broken_by_optimizer", [False, True])
+def test_reference_with_resized_embeddings_computes_the_fallback(
+    tmp_path, loaded, spec, timings, monkeypatch, caplog, is_broken_by_optimizer
+):
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "cache"))
+    if is_broken_by_optimizer:
+        monkeypatch.setattr("ensemble_runtime.backends.onnx.model._STANDBY_DISABLED_OPTIMIZER", "")
+    random = np.random.default_rng(0)
+    weights = {"w": random.random((1, 128, 128, 384), np.float32), "sizes": np.int64([1, 384, 8, 8])}
+    path = save_model(tmp_path / "model", RESIZED_EMBEDDINGS, weights)
+    rows = random.random((2, 8, 8, 384), np.float32)
+    (expected,) = onnxruntime.InferenceSession(path).run(None, {"x": rows})
+
+    model = loaded(path, [spec("x", 8, 8, 384)], [spec("y", 8, 8, 384)], ModelFormat.ONNX)
+
+    assert isinstance(model, GuardedModel)
+    np.testing.assert_allclose(unwrap_reference(model).predict([rows])[0], expected, atol=1e-5)
+    assert ("keeps its weights in memory" in caplog.text) is is_broken_by_optimizer
+
+
+def test_invalid_batch_leaves_the_weights_mapped(load_dense, caplog):
+    reference = unwrap_reference(load_dense())
+
+    with pytest.raises(Exception, match="INVALID_ARGUMENT"):
+        reference.predict([ROWS[:, :3]])
+
+    check_dense(reference)
+    assert "keeps its weights in memory" not in caplog.text
+
+
 def test_fallback_works_without_an_engine_cache(load_dense, monkeypatch):
     monkeypatch.delenv(FOLDER_VARIABLE)
     model = load_dense()

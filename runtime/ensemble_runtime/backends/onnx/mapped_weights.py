@@ -8,6 +8,7 @@ pages are shared by all processes, and the kernel may reclaim them. It computes 
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -16,7 +17,10 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import is_out_of_memory, summarize_error
 from ensemble_runtime.storage.artifacts import ArtifactCache, unmap_pages
+
+logger = logging.getLogger(__name__)
 
 _ARTIFACT = "weights as inputs"
 _MIN_WEIGHT_BYTES = 2**16
@@ -96,6 +100,7 @@ class MappedSession:
         self._open_ordinary = open_ordinary
         self._ordinary: Any = None
         self._is_standby = False
+        self._has_run_mapped = False
         self.get_outputs = session.get_outputs
         self.get_providers = session.get_providers
         mapped.unmap_pages()  # the checksum has read them
@@ -110,9 +115,21 @@ class MappedSession:
             self._ordinary = self._ordinary or self._open_ordinary()
             return self._ordinary.run(names, inputs, options)
         try:
-            return self._session.run(names, {**self._mapped.weights, **inputs}, options)
+            outputs = self._session.run(names, {**self._mapped.weights, **inputs}, options)
+        except Exception as error:  # ONNX Runtime's errors have no common base
+            if self._has_run_mapped or is_out_of_memory(error):
+                raise
+            # Without constant weights, the graph is optimized differently, and may not run at all.
+            ordinary = self._open_ordinary()
+            outputs = ordinary.run(names, inputs, options)  # if this fails too, the batch is at fault
+            logger.warning("a reference model keeps its weights in memory, because: %s", summarize_error(error))
+            self._ordinary = ordinary
+            self._is_standby = False
+        else:
+            self._has_run_mapped = True
         finally:
             self._mapped.unmap_pages()
+        return outputs
 
     def stand_by(self) -> None:
         """Close the ordinary session, and compute with the mapped weights from now on."""

@@ -71,6 +71,8 @@ _LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, .
 _PROBE_LENGTH = 8
 _WRITE_MEMORY_FACTOR = 3
 """Storing the weights for `MappedWeights` needs about this multiple of their size."""
+_STANDBY_DISABLED_OPTIMIZER = "TransposeOptimizer_CPUExecutionProvider"
+"""It gives the cubic Resize of a ViT's position embeddings a layout that has no kernel, unless they are constants."""
 _CONVOLUTIONS = ("Conv", "ConvTranspose", "FusedConv")
 _OP_TYPE_TAG = 0x22
 """In a serialized node, this byte and the name's length precede the name of the operator."""
@@ -342,6 +344,8 @@ def _load_session(
     if graphs:  # a graph that cannot be captured raises an error, which autotuning handles
         options.log_severity_level = 4
     is_standby = isinstance(changed, bytes)
+    if is_standby:
+        options.add_session_config_entry("optimization.disable_specified_optimizers", _STANDBY_DISABLED_OPTIMIZER)
     if is_standby or _has_large_activations(given):
         options.enable_cpu_mem_arena = options.enable_mem_pattern = False
     onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
