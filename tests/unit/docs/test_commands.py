@@ -111,3 +111,17 @@ def test_installation_in_the_readme_can_verify_a_table() -> None:
     (extras,) = re.findall(r"pip install '\.\[([^]]+)\]'\n(?:ensemblectl .*\n)*?ensemblectl verify ", readme)
 
     assert "pandas" in {requirement.name for requirement in list_requirements(extras.split(","))}
+
+
+def test_pages_install_the_extras_that_their_pushes_need() -> None:
+    """The tests have all extras, so running a page's commands would not reveal a missing one."""
+    extra_by_argument = {"s3://": "s3", "gs://": "gcs", "az://": "azure", "oci://": "oci", "--build-image": "oci"}
+    pushes = [command for command in COMMANDS if command.text.startswith("ensemblectl push")]
+    pushes_from_scratch = [push for push in pushes if push.page.startswith(("README.md", "docs/tutorials/"))]
+    assert pushes_from_scratch
+
+    for push in pushes_from_scratch:
+        first_installation = re.search(r"pip install '\.\[(.+?)\]'", (ROOT / push.page).read_text())
+        installed = set(first_installation[1].split(","))
+        needed = {extra for argument, extra in extra_by_argument.items() if argument in push.text}
+        assert needed <= installed, push
