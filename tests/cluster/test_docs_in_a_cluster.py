@@ -22,6 +22,7 @@ from support.testbed.helm import Helm
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 NOT_RUN = {
     "helm test ensembles --namespace ensembles": "needs nodes: machines/test_helm_test.py",
+    "helm test ensembles --namespace ensembles --logs --timeout 20m": "needs nodes: machines/test_helm_test.py",
     "helm install ... --take-ownership --force-conflicts": "every install here adds these flags",
     "kubectl exec POD -- ensemble-runtime doctor": "needs a pod; unit/cli/test_doctor.py runs the inner command",
 }
