@@ -45,6 +45,7 @@ def test_invariants_hold(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)  # 45 histories need minutes of CPU time, and the workers share the cores
 def test_simulation_finds_the_faults_of_an_earlier_release(tmp_path):
     run = run_with_earlier_release(tmp_path, "-m", "support.fleet.simulation", "--seeds", "45", "--seconds", "3600")
 
