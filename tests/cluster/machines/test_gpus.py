@@ -251,10 +251,13 @@ def test_preempted_ensemble_reports_it_and_recovers(machines: Machines, served: 
     _, reason, message = first.space.condition("first", "Planned")
     assert reason == "Preempted" and f"{urgent.space.namespace}/urgent" in message
     (kept,) = given(first, 1)
+
+    # Every ensemble gets its first replica before another one gets its second.
     urgent.delete()
-    first.wait("Planned", "True")
-    assert kept in given(first, 2)
-    assert late.space.condition("late", "Planned")[1] == "DoesNotFit"
-    first.delete()
     late.wait("Planned", "True")
     given(late, 1)
+    assert first.space.condition("first", "Planned")[0] == "False"
+
+    late.delete()
+    first.wait("Planned", "True")
+    assert kept in given(first, 2)
