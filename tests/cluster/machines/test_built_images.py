@@ -127,14 +127,15 @@ def test_other_versions_keep_a_pushed_replica_unready_and_only_warn_otherwise(
     versions = ("scikit-learn 1.5.2", f"scikit-learn {read_image_versions('onnx')['scikit-learn']}")
 
     with Pushed(cluster, room, "ridge", workspace) as ensemble:
-        manifest = yaml.safe_load(ensemble.push(bucket, "--image", images.RUNTIME).read_text())
+        pushed_file = ensemble.push(bucket, "--image", images.RUNTIME)
+        manifest = yaml.safe_load(pushed_file.read_text())
         cluster.plane.kubectl("apply", "-f", "-", manifests=[manifest], namespace=room)
 
-        def is_degraded() -> bool:
-            _, _, message = ensemble.space.condition("ridge", "Degraded")
+        def reports_versions(condition: str) -> bool:
+            _, _, message = ensemble.space.condition("ridge", condition)
             return all(text in message for text in (*versions, "--build-image"))
 
-        wait_for(is_degraded, "a condition with both versions", 300)
+        wait_for(lambda: reports_versions("Profiled"), "a profiling failure with both versions", 300)
         assert ensemble.space.condition("ridge", "Ready")[0] == "False"
 
         for field in ("requireVersions", "trainedWith"):  # earlier releases wrote neither
@@ -148,3 +149,10 @@ def test_other_versions_keep_a_pushed_replica_unready_and_only_warn_otherwise(
             return all(text in events for text in versions)
 
         wait_for(has_warning, "an Event with both versions", 300)
+
+        # The profile exists now, so only the replica can notice the versions.
+        ensemble.space.delete("ridge")
+        wait_for(lambda: not ensemble.space.items("pods", "ridge"), "no pod of ridge")
+        cluster.plane.kubectl("apply", "-f", str(pushed_file), namespace=room)
+        wait_for(lambda: reports_versions("Degraded"), "a replica's failure with both versions", 300)
+        assert ensemble.space.condition("ridge", "Ready")[0] == "False"
