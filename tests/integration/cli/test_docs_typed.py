@@ -288,8 +288,8 @@ def test_autogluon_tutorial(empty_terminal: Terminal) -> None:
 def test_hugging_face_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(HUB_TUTORIAL)
     assert re.search(r"china\.jpg.*(palace|monastery|stupa).*flower\.jpg", find_output(printed, "--data photos/"), re.S)
-    rows = [re.findall("POSITIVE|NEGATIVE", row) for row in find_output(printed, "--data reviews.csv").splitlines()]
-    assert [row[0] for row in rows if row][-2:] == ["POSITIVE", "NEGATIVE"]
+    rows = re.findall(r"NEGATIVE (\S+), POSITIVE (\S+)", find_output(printed, "--data reviews.csv"))
+    np.testing.assert_allclose(np.array(rows, float), [[0, 1], [1, 0]], atol=0.01)
 
 
 @pytest.mark.slow
