@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
+import sysconfig
 import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -84,7 +86,9 @@ def install_project(folder: Path, wheel: Path, extras: Sequence[str], *, python:
 
 
 def provide_python(version: str) -> Path:
-    """Return an interpreter of this version from the PATH, from conda-forge, or else from uv."""
+    """Return an interpreter of this version: the running one, or one from the PATH, from conda-forge, or from uv."""
+    if version == sysconfig.get_python_version():  # CI has chosen the fastest build, which the PATH may not have
+        return Path(sys.executable).resolve()
     name = f"python{version}"
     on_path = shutil.which(name)
     if on_path and _can_run(on_path, "--version"):  # pyenv has shims for versions that are not active
