@@ -222,7 +222,7 @@ bench-tree-engines: $(DEV_READY) ## CPU time per row of each tree engine, at thr
 	OPENBLAS_NUM_THREADS=1 $(BIN)/python -m benchmarks.workloads.tree_engines $(ARGS)
 
 .PHONY: bench-tree-kernel
-bench-tree-kernel: $(DEV_READY) ## CPU time of the tree kernel for each instruction set, compared with another commit: [BASE=5f9acb54]
+bench-tree-kernel: $(DEV_READY) ## CPU time of the tree kernel for each instruction set
 	$(BIN)/python -m benchmarks.workloads.tree_kernel $(ARGS)
 
 .PHONY: bench-commands

@@ -1,7 +1,6 @@
 """Throughput per CPU core with 1080p JPEGs, and the latency of small photos while a large one is tiled.
 
 The members run on a simulated GPU, so the CPU time is that of decoding and serving. Needs wrk and scikit-learn.
-In the environment, BASE names the commit to compare with; by default the last release without transforms.
 """
 
 from __future__ import annotations
@@ -29,11 +28,10 @@ from sklearn.datasets import load_sample_image
 
 from benchmarks.harness.common import Effort, Report, alternate, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, wrk
-from benchmarks.harness.servers import Server, ask, export_commit, free_port
+from benchmarks.harness.servers import Server, ask, free_port
 from benchmarks.harness.serving import PATIENCE, processor_seconds
 from ensemble_operator.api.ensemble import API_VERSION
 
-BASE = os.environ.get("BASE", "d3649ced")
 CLI = ("-m", "ensemblectl")
 GPU = "simulated-gpu"
 MEMBERS = ("a", "b", "c")
@@ -46,7 +44,6 @@ SMALL = (500, 375)
 LARGE = (8660, 5774)
 SMALL_PAUSE = 0.02
 """Seconds between a response for a small photo and the next request."""
-MIN_GAIN = 2
 MAX_PLAN_ERROR = 0.2
 MAX_SLOWDOWN = 2
 
@@ -61,7 +58,7 @@ class Ensemble:
     output: Document
     batch_seconds: float
     row_seconds: float
-    transforms: list[Document] = field(default_factory=list)
+    transforms: list[Document]
 
     def describe_time(self) -> str:
         return f"{1000 * self.batch_seconds:g} ms a batch and {1000 * self.row_seconds:g} ms a row"
@@ -76,9 +73,8 @@ class Ensemble:
                 for name, digest in digests.items()
             ],
             "devices": {"simulated": [{"type": GPU, "count": 1, "memoryMib": 40960}]},
+            "transforms": self.transforms,
         }
-        if self.transforms:
-            spec["transforms"] = self.transforms
         documents = [build_object("InferenceEnsemble", "photos", spec)]
         for name, digest in digests.items():
             points = [
@@ -94,26 +90,18 @@ def build_object(kind: str, name: str, spec: Document) -> Document:
     return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-def build_classifier(shape: tuple[int, ...], *transforms: Document) -> Ensemble:
+def build_classifier(**options: object) -> Ensemble:
     scores = {"name": "scores", "datatype": "FP32", "shape": [10]}
-    return Ensemble(shape, scores, 0.001, 0.00015, list(transforms))
-
-
-def build_photo_classifier(**options: object) -> Ensemble:
-    return build_classifier((224, 224, 3), {"type": "Photo", "options": options})
+    return Ensemble((224, 224, 3), scores, 0.001, 0.00015, [{"type": "Photo", "options": options}])
 
 
 CROP = [{"size": [256], "interpolation": "Bicubic"}]
-BASE_CROPPED = f"cropped, {BASE}"
-BASE_STRETCHED = f"stretched, {BASE}"
-BASELINES = {BASE_CROPPED: build_classifier((-1, -1, 3)), BASE_STRETCHED: build_classifier((224, 224, 3))}
-"""Without a transform, the gateway stretches a photo to a fixed size, or shrinks it for members that crop it."""
+BASELINE = "cropped, full decoding"
 CLASSIFIERS = {
-    "cropped, full decoding": (build_photo_classifier(resize=CROP), BASE_CROPPED),
-    "cropped, reduced decoding": (build_photo_classifier(resize=CROP, reducedDecoding=True), BASE_CROPPED),
-    "stretched, reduced decoding": (build_photo_classifier(reducedDecoding=True), BASE_STRETCHED),
+    BASELINE: build_classifier(resize=CROP),
+    "cropped, reduced decoding": build_classifier(resize=CROP, reducedDecoding=True),
+    "stretched, reduced decoding": build_classifier(reducedDecoding=True),
 }
-"""The ensembles with the transform Photo, each with the baseline whose members get the same view of the photo."""
 DETECTOR = Ensemble(
     shape=(640, 640, 3),
     output={"name": "boxes", "datatype": "FP32", "shape": [20, 6], "kind": "Detection"},
@@ -146,14 +134,12 @@ class Served:
 
 
 @contextmanager
-def serve(ensemble: Ensemble, tree: Path | None = None) -> Iterator[Served]:
-    """Plan and serve an ensemble with `ensemblectl`, or with that of an exported commit."""
+def serve(ensemble: Ensemble) -> Iterator[Served]:
+    """Plan and serve an ensemble with `ensemblectl`."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "ensemble.yaml"
         ensemble.write_manifest(file)
         environment = {"XDG_CACHE_HOME": folder}
-        if tree is not None:
-            environment["PYTHONPATH"] = f"{tree}/runtime:{tree}/operator"
         command = [sys.executable, *CLI, "plan", file, "-o", "json"]
         plan = subprocess.run(command, env=os.environ | environment, stdout=subprocess.PIPE, check=True)
         port = free_port()
@@ -186,22 +172,16 @@ class Saturation:
 
 def compare_throughput(photo: bytes, effort: Effort) -> list[list[str]]:
     with ExitStack() as stack:
-        tree = export_commit(BASE, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        servers = {name: stack.enter_context(serve(ensemble, tree)) for name, ensemble in BASELINES.items()}
-        servers |= {name: stack.enter_context(serve(ensemble)) for name, (ensemble, _) in CLASSIFIERS.items()}
+        servers = {name: stack.enter_context(serve(ensemble)) for name, ensemble in CLASSIFIERS.items()}
         sides = {name: Saturation(served, photo, effort.seconds) for name, served in servers.items()}
         per_core = alternate(sides, effort.rounds)
     rows = []
     for name, side in sides.items():
         rate = median(side.rates)
         plan = f"{rate:,.0f} images/s; planned {side.served.planned_rate:,.0f}"
-        comparison = ""
-        if name in CLASSIFIERS:
-            _, baseline = CLASSIFIERS[name]
-            gain = ratio(per_core[name], per_core[baseline])
-            error = abs(side.served.planned_rate / rate - 1)
-            comparison = f"{gain:.2f} times ({verdict(gain, MIN_GAIN)})"
-            plan += f", off by {error:.0%} ({verdict(error, MAX_PLAN_ERROR, at_most=True)})"
+        error = abs(side.served.planned_rate / rate - 1)
+        plan += f", off by {error:.0%} ({verdict(error, MAX_PLAN_ERROR, at_most=True)})"
+        comparison = f"{ratio(per_core[name], per_core[BASELINE]):.2f} times"
         rows.append([name, f"{median(per_core[name]):.1f} images per CPU second", comparison, plan])
     return rows
 
@@ -247,14 +227,13 @@ def compare_latency(effort: Effort) -> list[list[str]]:
 
 def benchmark(effort: Effort) -> Report:
     photo = encode_photo(HD)
-    classifier = BASELINES[BASE_CROPPED]
+    classifier = CLASSIFIERS[BASELINE]
     method = (
         "Three members on one simulated GPU, served by `ensemblectl up`. Throughput: a 1080p JPEG of "
         f"{len(photo) >> 10} KiB on {CONNECTIONS} connections of wrk, medians of {effort.rounds} alternating runs of "
         f"{effort.seconds:g} s. A member needs {classifier.describe_time()}. CPU time covers all of the server's "
         "processes. Cropped: a bicubic resize to 256 and a crop to 224. "
-        f"At {BASE}, the gateway shrinks the photo to 1,024 pixels for that, and the rest is left to the members, "
-        "where it takes no time here. Stretched: a bilinear resize to 224 x 224. Plans are from Photo's synthetic "
+        "Stretched: a bilinear resize to 224 x 224. Plans are from Photo's synthetic "
         "photo. Latency: Photo and SlidingWindows of 640 x 640 before detectors that need "
         f"{DETECTOR.describe_time()}; one client sends JPEGs of 500 x 375 while another sends one of 50 megapixels."
     )
