@@ -22,6 +22,8 @@ from support.testbed.binaries import CONTROL_PLANE, missing, provide
 from support.testbed.controlplane import ControlPlane
 from support.testbed.helm import Helm
 
+pytestmark = pytest.mark.timeout(900)  # the first test builds the release, while other workers start clusters
+
 IMAGES = ("operator", "runtime-onnx", "runtime-full", "runtime-cuda12")
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 REGISTRY = "registry.example.com/ml"
