@@ -8,8 +8,9 @@ import pytest
 from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, ModelSource, Partition, PartitionObjective
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.partition import planning
 from ensemble_runtime.partition.graph import Graph, parse_graph
-from ensemble_runtime.partition.measure import measure_links, measure_operators
+from ensemble_runtime.partition.measure import OperatorTimes, measure_links, measure_operators
 from ensemble_runtime.partition.planning import CostModel, chunk_lengths
 from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.partition.rewrite import select_splits, split_recurrent
@@ -20,6 +21,27 @@ from support.partitions import plan_partition
 pytestmark = pytest.mark.lengthy
 
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
+
+
+@pytest.fixture
+def fixed_operator_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each LSTM take time in proportion to its rows and steps, and any other operator 1 us.
+
+    Two real measurements can differ by a factor of two, so a latency limit from one does not hold for the next.
+    """
+
+    def compute_times(graph: Graph, devices: tuple[Device, ...]) -> tuple[OperatorTimes, ...]:
+        seconds = {}
+        for operator in graph.operators:
+            if operator.op_type == "LSTM":
+                sequence = graph.nodes[operator.name].input[0]
+                steps, rows, _ = graph.tensors[sequence].shape
+                seconds[operator.name] = steps * rows * 1e-5
+            else:
+                seconds[operator.name] = 1e-6
+        return (OperatorTimes(seconds, seconds),) * len(devices)
+
+    monkeypatch.setattr(planning, "measure_operators", compute_times)
 
 
 def test_all_operators_are_timed_and_recurrent_ones_dominate(
@@ -77,6 +99,7 @@ def test_plan_is_predicted_no_slower_than_one_device(small_stack: Graph, two_cor
     assert planned.curve[-1].schedule.scarce_bytes == 0
 
 
+@pytest.mark.usefixtures("fixed_operator_times")
 def test_memory_objective_offloads_simulated_gpu_within_latency(
     small_stack: Graph, two_cores: tuple[Device, Device]
 ) -> None:
@@ -122,6 +145,7 @@ def test_report_has_consistent_record_per_batch_size(
         next(report_partitions(request.model_copy(update={"shapes": {"z": (1,)}}), tmp_path / "cache"))
 
 
+@pytest.mark.usefixtures("fixed_operator_times")
 def test_batch_sizes_over_latency_limit_are_omitted(
     tmp_path: Path, two_cores: tuple[Device, Device], recurrent_models: ModuleType
 ) -> None:
