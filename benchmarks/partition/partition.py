@@ -74,14 +74,13 @@ def measured(models: list[Recurrent], effort: Effort) -> Report:
     threads = sum("threads" in verdict for verdict in met)
     rows.append(["all", "", "", "", "", "", "", f"{len(met)} of {len(rows)} met, {threads} of them by threads alone"])
     return Report(
-        "Each model as a partitioned member (objective Latency) on two cores, measured and split as at any start. By "
-        "operators: as it was split, (whole) where that was not quicker; by threads: ONNX Runtime's own, one a core, "
-        "which spin; a member is served by whichever is quicker. One core: the whole model there; capacity: two copies "
-        f"of it at once, one on each core. Ratios are speed-ups over one core: of {effort.rounds} alternating rounds "
-        f"of {effort.seconds:g} s a side the median, and of {STARTS} such starts, each in a process of its own, the "
-        "median again, for a time depends by some percent on the pages that a process gets; in brackets the least "
-        "and the largest share. Stacked and bidirectional models of at least two layers or directions, hidden 256 "
-        f"and 64 steps are to reach {SHARE} of the capacity; others at most {LOSS} of the time of one core.",
+        "Each model is a partitioned member (objective Latency) on two cores, profiled and split as at any start. "
+        '"By operators" is the partitioned graph, or the whole model where splitting was not faster. "By '
+        "threads\" is ONNX Runtime's intra-op threading with one spinning thread per core. The runtime serves the "
+        'faster of the two. "Capacity" is two copies of the model at once, one on each core. Ratios are speed-ups '
+        f"over the whole model on one core: the median of {effort.rounds} alternating rounds of {effort.seconds:g} s, "
+        f"and then the median of {STARTS} starts in separate processes. The last column is the better speed-up "
+        "divided by the capacity, with its range.",
         HEADER,
         rows,
     )

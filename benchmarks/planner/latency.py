@@ -12,7 +12,7 @@ from benchmarks.harness.common import Effort, Report, main, progress
 from benchmarks.harness.load import infer
 from benchmarks.harness.paced import latencies
 from benchmarks.harness.serving import runtime
-from benchmarks.planner.simulated import INPUT, KIND, Cost, configuration, plan_for
+from benchmarks.planner.simulated import INPUT, Cost, configuration, plan_for
 from ensemble_operator.planner.latency.pipeline import Pipeline, build_pipeline
 from ensemble_operator.planner.latency.queueing import estimate_latency_quantile
 from ensemble_operator.planner.latency.simulation import simulate_open_loop
@@ -76,9 +76,9 @@ def live(effort: Effort) -> Report:
         low, middle, high = np.percentile(ratios, [0, 50, 100])
         rows.append([f"{name}: least, median, most", "", "", "", f"{low:.2f}, {middle:.2f}, {high:.2f}", ""])
     return Report(
-        f"Simulated devices of type {KIND}, planned by the planner; requests of {ROWS} rows arrive as a Poisson stream "
-        f"over HTTP for {effort.seconds:g} s at a part of the plan's rate; milliseconds as the queueing model says, as "
-        f"the event simulation of {PLAYED:,} requests says, and as a client of the live runtime on these cores sees.",
+        f"The planner places members on simulated devices. Requests of {ROWS} rows arrive over HTTP as a Poisson "
+        f"process for {effort.seconds:g} s, at a fraction of the planned throughput. Latencies are in ms, from the "
+        f"queueing model, from an event simulation of {PLAYED:,} requests, and from a client of the live runtime.",
         ["case", "load", "rows/s", "requests", "p50: model / simulation / live", "p99: model / simulation / live"],
         rows,
     )

@@ -149,10 +149,10 @@ def simulated(effort: Effort) -> Report:
             )
     rows += [*_copied(effort), _staged(effort)]
     return Report(
-        f"Heavy members on simulated devices, planned by the planner from the stated seconds; requests of {ROWS} rows, "
-        f"as many connections as keep {BATCHES_ON_THEIR_WAY} full batches a cell on their way, and {IN_FLIGHT} more "
-        f"where batches are copied, which takes {COPIES:.0%} of their time to compute; {WARM:g} s to fill the "
-        f"queues, then the median of {effort.rounds} runs of {effort.seconds:g} s.",
+        f"The planner places heavy members on simulated devices from their stated batch times. Requests have {ROWS} "
+        f"rows, with enough connections to keep {BATCHES_ON_THEIR_WAY} full batches per cell in flight, and "
+        f"{IN_FLIGHT} more where batches are copied; copying takes {COPIES:.0%} of the compute time. After {WARM:g} s "
+        f"to fill the queues, each run takes {effort.seconds:g} s (runs per case: {effort.rounds}).",
         ["members on devices", "cells", "hosting", "predicted rows/s", "reached rows/s", "ratio"],
         rows,
     )
