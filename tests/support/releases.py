@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS_RELEASE = "5f9acb54"
-PREVIOUS_VERSION = "0.5.0"
+PREVIOUS_RELEASE = "f7ceee30"
+PREVIOUS_VERSION = "0.6.0"
+RELEASE_5 = "5f9acb54"
+"""It had the version 0.5.0."""
 RELEASE_4 = "a490328a"
 """The oldest release whose runtime the operator supports. It had the version 0.1.0."""
 _PATHS = ("operator", "runtime", "crds", "charts", "pyproject.toml", "README.md", "LICENSE")

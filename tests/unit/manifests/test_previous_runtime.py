@@ -24,12 +24,12 @@ from ensemble_operator.manifests.transform_profiling import build_transform_prof
 from ensemble_runtime.config import Partition, RuntimeConfig
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
-from support.releases import PREVIOUS_RELEASE, RELEASE_4, ROOT, extract_release
+from support.releases import PREVIOUS_RELEASE, RELEASE_4, RELEASE_5, ROOT, extract_release
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
-COMMITS = {4: RELEASE_4, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
+COMMITS = {4: RELEASE_4, 5: RELEASE_5, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
 OPERATOR_FIELDS = {"sharedLayers"}
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
@@ -165,10 +165,10 @@ def test_a_log_needs_the_current_runtime_only_with_transforms() -> None:
     assert list_newer_fields(make_ensemble(**log, **photos).spec, 4) == ["serving.predictionLog with transforms"]
 
 
-def test_model_name_needs_the_current_runtime(release: int) -> None:
+def test_model_name_needs_release_6(release: int) -> None:
     spec = make_ensemble(serving={"modelName": "stable"}).spec
 
-    assert list_newer_fields(spec, release) == ["serving.modelName"]
+    assert list_newer_fields(spec, release) == (["serving.modelName"] if release < 6 else [])
     assert not list_newer_fields(spec, CURRENT_RELEASE)
 
 
