@@ -12,18 +12,13 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
 from ensemblectl.cli.output import show_messages_on_stderr
 from support.file_times import FileTimes
+from support.seeds import SEED_VARIABLE, read_seed, seed_hypothesis
 from support.tiers import MARKED_FOLDERS
 from support.warm_start.client import WarmStarter
-
-# Examples have no deadline, because timings belong in benchmarks. CI draws the same examples in every run.
-EXAMPLES = int(os.environ.get("ENSEMBLES_EXAMPLES", "100"))
-settings.register_profile("ensembles", deadline=None, derandomize="CI" in os.environ, max_examples=EXAMPLES)
-settings.load_profile("ensembles")
 
 # The workers share the cores. An OpenMP thread that spins at a barrier takes the core from the thread that it waits
 # for, which makes LightGBM, XGBoost and torch many times slower. Child processes inherit the setting.
@@ -56,11 +51,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(folder)
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Collect garbage less often: collection imports millions of objects with torch and transformers."""
+    """Seed the tests, and collect garbage less often: torch and transformers import millions of objects."""
+    seed_hypothesis(config)
     gc.set_threshold(50_000)
     if config.option.durations:
         config.pluginmanager.register(FileTimes())
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print a selected seed beside the failures, also with `--quiet`."""
+    seed = read_seed()
+    if seed is not None:
+        terminalreporter.line(f"To replay this run, set {SEED_VARIABLE}={seed}")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -113,7 +113,7 @@ def test_models_saved_by_one_script_have_one_architecture(way: str, tmp_path: Pa
     assert len({architecture_hash(tmp_path / f"{way}{i}.pt", SCRIPT) for i in range(3)} - {None}) == 1
 
 
-@settings(deadline=None, max_examples=25, derandomize=True)
+@settings(deadline=None, max_examples=25)
 @given(
     seed=st.integers(0, 10**6),
     hidden=st.lists(st.integers(1, 9), max_size=3),

@@ -160,7 +160,7 @@ def test_links_are_not_followed() -> None:
     assert read_all(pack(("a.onnx", b"1"), *links)) == {"a.onnx": b"1"}
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(st.dictionaries(st.text("ab", min_size=1, max_size=120), st.binary(), max_size=4), st.booleans(), st.data())
 def test_archive_round_trips_and_damage_is_an_ordinary_error(files: dict, is_gzip: bool, data: st.DataObject) -> None:
     content = pack(*files.items())

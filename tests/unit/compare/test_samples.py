@@ -41,7 +41,7 @@ def replace_entry(path, name, change):
             archive.writestr(entry, content)
 
 
-@settings(deadline=None, derandomize=True, max_examples=50)
+@settings(deadline=None, max_examples=50)
 @given(st.lists(TENSORS, min_size=1, max_size=3))
 def test_tensors_survive_and_equal_samples_have_one_digest(path, inputs):
     digest = write_samples(path, make_samples(*inputs))

@@ -300,7 +300,7 @@ _JSON = st.recursive(
 
 
 @pytest.mark.lengthy
-@settings(max_examples=100, derandomize=True, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(document=_JSON)
 def test_any_json_yields_boxes_or_a_data_error(document: Any, tmp_path_factory: pytest.TempPathFactory) -> None:
     (file := tmp_path_factory.getbasetemp() / "boxes.json").write_text(json.dumps(document))

@@ -100,7 +100,7 @@ CELLS = st.text(min_size=1, max_size=8) | AWKWARD
 
 
 @pytest.mark.lengthy
-@settings(derandomize=True, max_examples=25)
+@settings(max_examples=25)
 @given(st.lists(st.tuples(CELLS, CELLS, CELLS), min_size=1, max_size=6))
 def test_any_names_and_examples_stay_text(columns: list[tuple[str, str, str]]) -> None:
     names, first_row, second_row = map(list, zip(*columns, strict=True))

@@ -89,7 +89,7 @@ def test_schedule_is_feasible_and_no_worse_than_one_device(seed: int, count: int
 
 
 @pytest.mark.lengthy
-@settings(max_examples=30, deadline=None, derandomize=True)
+@settings(max_examples=30, deadline=None)
 @given(seeds, st.integers(1, 8))
 def test_search_is_within_five_percent_of_optimum(seed: int, count: int) -> None:
     instance = random_graph(seed, count)

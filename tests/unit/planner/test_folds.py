@@ -198,7 +198,7 @@ def test_running_cells_reproduce_planned_fusion(cores: int, share: float) -> Non
 
 
 @pytest.mark.lengthy
-@settings(max_examples=60, derandomize=True, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(
     members=st.integers(2, 6),
     cores=st.integers(1, 4),
@@ -220,7 +220,7 @@ def test_fused_plan_matches_evaluation_of_its_cells(
 
 
 @pytest.mark.lengthy
-@settings(max_examples=8, derandomize=True, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(parts=st.integers(1, 3), spare=st.integers(0, 1), lacking=st.integers(1, 2), place=st.integers(0, 100))
 def test_added_member_joins_one_group_without_moves(parts: int, spare: int, lacking: int, place: int) -> None:
     """A device holds five members, and no other plan justifies the move cost."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
@@ -128,7 +128,6 @@ def test_string_that_kubectl_would_convert_is_quoted(text: str) -> None:
 
 
 @pytest.mark.lengthy
-@settings(derandomize=True)
 @given(st.dictionaries(st.text(), st.lists(st.text() | st.floats(-1e30, 1e30) | st.booleans(), max_size=3), max_size=3))
 def test_printed_values_round_trip(resource: dict) -> None:
     (parsed,) = documents(cluster_manifest.format_documents([resource]))

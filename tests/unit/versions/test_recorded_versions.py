@@ -192,7 +192,7 @@ def test_only_a_name_and_a_version_are_accepted(line: str) -> None:
         ModelSource(uri="file:///model.pkl", format="SKLearn", trained_with=(line,))
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(st.lists(st.sampled_from(["numpy", "==", "==1.2", "\n", *" -_.@/;#+[1"]), max_size=8).map("".join))
 def test_no_text_yields_an_option_or_a_location(text: str) -> None:
     pins, _ = parse_requirements(text)

@@ -9,9 +9,11 @@ import pytest
 
 from support.fleet.simulation import simulate
 from support.releases import ROOT, extract_release
+from support.seeds import read_seed
 
-SEEDS = (*range(20), 1013, 1042, 1048)
-"""Seed 10 and the last three have found faults."""
+FIRST_SEED = read_seed() or 0
+SEEDS_THAT_FOUND_FAULTS = (10, 1013, 1042, 1048)
+SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 20), *SEEDS_THAT_FOUND_FAULTS})
 RELEASE_WITH_FINDINGS = "5f9acb54"
 PREEMPTION_HISTORY = """
 from support.fleet.cluster import simulate_fleet

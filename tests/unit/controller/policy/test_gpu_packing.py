@@ -30,7 +30,7 @@ def pack(loads: list[Load], count: int) -> list[SharedGpu]:
     return gpus
 
 
-@settings(derandomize=True, max_examples=150, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(st.lists(LOADS, max_size=30))
 def test_packing_never_overcommits_and_opens_a_gpu_only_if_needed(loads):
     gpus = pack(loads, 4)
@@ -41,7 +41,7 @@ def test_packing_never_overcommits_and_opens_a_gpu_only_if_needed(loads):
         assert not gpu.loads or not rank_gpus({j: (earlier, gpu.loads[0]) for j, earlier in enumerate(gpus[:i])})
 
 
-@settings(derandomize=True, max_examples=150, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(st.lists(LOADS, min_size=1, max_size=12), st.data())
 def test_less_load_or_another_order_keeps_a_gpu_feasible(loads, data):
     (gpu,) = pack(loads, 1)

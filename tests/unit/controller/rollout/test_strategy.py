@@ -273,7 +273,7 @@ def test_stuck_pod_with_an_unhealthy_device_does_not_block_its_replica():
 
 
 @pytest.mark.lengthy
-@settings(derandomize=True, deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=150)
 @given(st.data(), st.integers(2, 6), st.integers(0, 6), st.integers(0, 3))
 def test_rolling_update_stays_within_its_limits(data, replicas, surge, unavailable):
     """Each replica is updated in place or on other devices, and pods become ready and disappear in any order."""

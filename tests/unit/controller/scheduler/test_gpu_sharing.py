@@ -397,7 +397,7 @@ EDITS = st.tuples(
 
 
 @pytest.mark.lengthy
-@settings(derandomize=True, max_examples=20, deadline=None)
+@settings(max_examples=20, deadline=None)
 @given(st.lists(EDITS, min_size=6, max_size=14))
 def test_no_history_overcommits_memory_or_mixes_namespaces(edits):
     cluster = Cluster(3, memoryMib=6000)

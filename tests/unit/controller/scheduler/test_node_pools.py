@@ -264,7 +264,7 @@ def test_failed_scale_up_tries_another_pool_then_waits() -> None:
 
 
 @pytest.mark.lengthy
-@settings(max_examples=25, deadline=None, derandomize=True)
+@settings(max_examples=25, deadline=None)
 @given(st.lists(st.integers(0, 3), max_size=3), st.lists(st.sampled_from(["a", "ab", "abc"]), min_size=1, max_size=4))
 def test_pools_do_not_move_ensembles_that_fit_existing_nodes(gpus: list[int], ensembles: list[str]) -> None:
     """An ensemble that fits without pools stays on existing nodes when pools are added."""

@@ -145,7 +145,7 @@ def test_denied_eviction_selects_another_victim_and_rejected_pod_none():
 
 
 @pytest.mark.lengthy
-@settings(max_examples=15, deadline=None, derandomize=True)
+@settings(max_examples=15, deadline=None)
 @given(st.integers(0, 5), st.lists(st.tuples(st.integers(1, 3), st.integers(1, 2)), min_size=1, max_size=3))
 def test_namespace_never_exceeds_its_gpu_quota(hard, ensembles):
     """The quota's status stays at zero here, as it does while its controller lags."""
@@ -171,7 +171,7 @@ TENANTS = st.fixed_dictionaries(
 
 
 @pytest.mark.extended
-@settings(max_examples=15, deadline=None, derandomize=True)
+@settings(max_examples=15, deadline=None)
 @given(st.lists(st.integers(1, 2), min_size=1, max_size=3), st.lists(TENANTS, min_size=2, max_size=5))
 def test_pod_of_another_ensemble_is_lost_only_after_its_nomination(gpus, tenants):
     cluster = Cluster(*(node(f"x{i}", gpus=count) for i, count in enumerate(gpus)), memory_mib=25_000)

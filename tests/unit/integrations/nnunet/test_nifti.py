@@ -90,7 +90,7 @@ def test_every_truncation_is_rejected() -> None:
             check_nifti(content, LIMIT)
 
 
-@settings(derandomize=True, deadline=None)
+@settings(deadline=None)
 @given(st.dictionaries(st.integers(40, 112), st.integers(0, 255), max_size=4))
 def test_damaged_header_is_rejected_or_within_the_file(changes: dict[int, int]) -> None:
     content = bytearray(FILE)
