@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import importlib.util
-import os
 import re
 import sys
 from pathlib import Path
@@ -16,15 +15,12 @@ from xdist.scheduler import LoadScopeScheduling
 
 from ensemblectl.cli.output import show_messages_on_stderr
 from support.file_times import FileTimes
+from support.passive_threads import make_threads_passive
 from support.seeds import SEED_VARIABLE, read_seed, seed_hypothesis
 from support.tiers import MARKED_FOLDERS
 from support.warm_start.client import WarmStarter
 
-# The workers share the cores. An OpenMP thread that spins at a barrier takes the core from the thread that it waits
-# for, which makes LightGBM, XGBoost and torch many times slower. Child processes inherit the setting.
-os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-# The threads of OpenBLAS spin too, for 2 to the power of this many cycles, after the import and after each call.
-os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
+make_threads_passive()  # before any test module imports a library with threads
 
 STARTER = WarmStarter()
 TESTS = Path(__file__).parent

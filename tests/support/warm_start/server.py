@@ -95,7 +95,7 @@ def _adopt_environment(launch: Launch) -> None:
 
     os.chdir(launch.directory)
     os.environ.clear()
-    os.environ.update(launch.environment, OPENBLAS_NUM_THREADS="1")
+    os.environ.update(launch.environment)
     # This default is read from the environment on import.
     CACHE.settings["default"] = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "ensembles", "models")
 
@@ -139,6 +139,7 @@ def _run_module(module: str) -> int:
 
 
 def main(name: str, descriptor: str) -> None:
+    # The programs set this themselves, before they import numpy. A fork gets the environment of its launch instead.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     del sys.path[0]  # the folder of the tests
     gc.disable()

@@ -1,15 +1,22 @@
 """Each engine that passes verification wins autotuning, and a member's time in `optimize` depends on its precision."""
 
+import importlib
 import os
 from dataclasses import replace
 
 from ensemble_runtime.util import cpu_features
 
-os.environ["OPENBLAS_NUM_THREADS"] = "1"  # the runtime sets this before it imports numpy, which now happens here
+# The programs set this before they import numpy, which now happens here. They must not find it already set.
+is_blas_limited = "OPENBLAS_NUM_THREADS" in os.environ
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+importlib.import_module("numpy")
+if not is_blas_limited:
+    del os.environ["OPENBLAS_NUM_THREADS"]
+
 if "ENSEMBLES_TEST_HIDE_CPU_FLAGS" in os.environ:
     cpu_features.read_cpu_flags = frozenset
 
-from ensemble_runtime.engines import autotune
+from ensemble_runtime.engines import autotune  # noqa: E402
 
 autotune.time_calls = lambda *_: [2.0, 1.0]  # before other modules import it by name
 
