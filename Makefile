@@ -202,6 +202,10 @@ bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and 
 bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same functions and models behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.saved $(ARGS)
 
+.PHONY: bench-breadth
+bench-breadth: $(DEV_READY) ## Twelve ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.breadth $(ARGS)
+
 .PHONY: bench-shared-layers
 bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lower layers, compared with OpenVINO behind mosec
 	$(BIN)/python -m benchmarks.workloads.shared_layers $(ARGS)
