@@ -22,6 +22,8 @@ PROGRAM = Path(__file__).parent / "peer_mosec.py"
 LOCK = Path(__file__).parents[2] / "requirements" / "bench-gpu.lock"
 ONEDAL = ("scikit-learn-intelex==2026.2.0", "daal==2026.2.0", "tbb==2023.2.0")
 """The first of these packages contains daal4py."""
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
+"""The variables of a peer that runs one process on each core."""
 
 
 @contextlib.contextmanager

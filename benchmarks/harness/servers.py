@@ -25,17 +25,33 @@ from benchmarks.harness.load import Target
 _ROOT = Path(__file__).parents[2]
 STOPPING = 10.0
 """Seconds that a server gets for a graceful shutdown."""
+_THREAD_PREFIXES = ("OMP_", "GOMP_", "KMP_", "OPENBLAS_", "MKL_", "BLIS_", "LOKY_")
+_THREAD_SUFFIXES = ("_THREADS", "_THREADS_NUM", "_PARALLELISM")
+_TUNING_POLL_SECONDS = 0.5
+
+
+def is_thread_variable(name: str) -> bool:
+    """Return whether an environment variable configures a library's thread pool."""
+    return name.startswith(_THREAD_PREFIXES) or name.endswith(_THREAD_SUFFIXES)
+
+
+def without_thread_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment as users have it, in which our servers must size their thread pools themselves."""
+    return {name: value for name, value in environment.items() if not is_thread_variable(name)}
 
 
 class Server:
     """A Python server in its own session."""
 
-    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Start the server; the given environment extends this process's."""
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], *, is_ours: bool = False) -> None:
+        """Start the server; the given environment extends this process's. Our servers get no thread variables."""
+        variables = {**os.environ, **environment}
+        if is_ours:
+            variables = without_thread_variables(variables)
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  (`close` closes it)
         self._process = subprocess.Popen(
             [sys.executable, *arguments], stdout=self._log, stderr=self._log, stdin=subprocess.DEVNULL,
-            env={**os.environ, **environment}, start_new_session=True,
+            env=variables, start_new_session=True,
         )  # fmt: skip
         self._ends_by = math.inf
 
@@ -89,6 +105,32 @@ class Server:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
         self._log.close()
+
+
+def start_up(manifest: Path, port: int, *options: str, environment: Mapping[str, str] | None = None) -> Server:
+    """Run `ensemblectl up` as a user does."""
+    arguments = ["-m", "ensemblectl", "up", str(manifest), "--port", str(port), *options]
+    return Server(arguments, environment or {}, is_ours=True)
+
+
+def is_tuning(base: str) -> bool:
+    """Return whether the statistics of one of our servers list members that it has yet to tune."""
+    statistics = json.loads(ask(Target(f"{base}/v2/models/stats", {}, b""), 60))
+    update = statistics["model_stats"][0].get("update") or {}
+    return bool(update.get("tuning"))
+
+
+def wait_until_tuned(base: str, patience: float = 1800) -> None:
+    """Wait until one of our servers, which is ready, has finished its background tuning.
+
+    Raises:
+        RuntimeError: It has not finished within the given seconds.
+    """
+    deadline = time.monotonic() + patience
+    while is_tuning(base):
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"{base}: still tuning after {patience:.0f} s")
+        time.sleep(_TUNING_POLL_SECONDS)
 
 
 def ask(target: Target, timeout: float) -> bytes:

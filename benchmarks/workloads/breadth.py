@@ -1,0 +1,357 @@
+"""Twelve ordinary ensembles after plain `up`, at a first start and at a restart, beside the same objects in mosec.
+
+Environment variables:
+  ONLY    names of ensembles, separated by commas
+  MODELS  a folder that keeps the models, their manifests and their requests between runs (default: a temporary one)
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from statistics import mean, median
+
+import joblib
+import numpy as np
+from numpy.typing import NDArray
+from threadpoolctl import threadpool_limits
+
+import ensemblectl
+from benchmarks.harness.common import Effort, Report, cores, main, progress, ratio, verdict
+from benchmarks.harness.load import FailedRequestsError, Load, Target, wrk
+from benchmarks.harness.peer import ONE_THREAD, install_mosec
+from benchmarks.harness.planned import fresh_profiles
+from benchmarks.harness.servers import Server, ask, free_port, is_thread_variable, start_up, wait_until_tuned
+from benchmarks.workloads.breadth_models import RECORDS, TRAINING_ROWS, WORKLOADS, LibraryEnsemble, Members, Workload
+
+MIN_RATIO = 0.9
+CONNECTIONS = 64
+WARM_SECONDS = 2
+TRIAL_SECONDS = 1.5
+TRIAL_WARM_SECONDS = 0.5
+CHECKED_RECORDS = 16
+TOLERANCE = 1e-4
+TIMEOUT_SECONDS = 300
+FIRST_START, RESTART = "first start", "restart"
+HEADER = (
+    "ensemble",
+    "command",
+    "start",
+    "requests/s",
+    "mosec's",
+    "ratio",
+    "p99, ms",
+    "mosec's",
+    "first response, s",
+    "mosec's",
+    "mosec's processes x batch size",
+)
+
+
+@dataclass(frozen=True)
+class Peer:
+    """A configuration of mosec."""
+
+    processes: int
+    batch: int
+
+
+PEERS = (
+    Peer(len(cores()), max(2, CONNECTIONS // len(cores()))),
+    Peer(len(cores()), CONNECTIONS),
+    Peer(1, CONNECTIONS),
+)
+
+
+@dataclass(frozen=True)
+class Case:
+    """A trained ensemble."""
+
+    name: str
+    manifest: Path
+    pickled: Path
+    """Its `LibraryEnsemble`."""
+    requests: Target
+    """Without a URL."""
+    expected: NDArray[np.float64]
+    """The library's results for the first requests."""
+
+
+@dataclass(frozen=True)
+class Running:
+    """A server whose responses have been checked."""
+
+    requests: Target
+    first_response_seconds: float
+
+
+@dataclass
+class Starts:
+    """The measurements of one kind of start, with one entry for each round."""
+
+    loads: list[Load] = field(default_factory=list)
+    peer_rates: list[float] = field(default_factory=list)
+    peer_p99_ms: list[float] = field(default_factory=list)
+    first_response_seconds: list[float] = field(default_factory=list)
+
+    @property
+    def rates(self) -> list[float]:
+        """Our requests per second."""
+        return [load.per_second for load in self.loads]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The result for one ensemble and one kind of start."""
+
+    name: str
+    start: str
+    ratio: float
+    row: Sequence[str]
+
+
+def run_init(members: Members, sample: Path, folder: Path) -> None:
+    """Store the members with joblib, and write the manifest of `init`."""
+    files = []
+    for name, member in members.items():
+        files.append(f"{name}.joblib")
+        joblib.dump(member, folder / files[-1])
+    command = [
+        sys.executable,
+        "-m",
+        "ensemblectl",
+        "init",
+        *files,
+        "--allow-pickle",
+        "--no-verify",
+        "--data",
+        str(sample),
+    ]
+    manifest = subprocess.check_output(command, cwd=folder)
+    (folder / "ensemble.yaml").write_bytes(manifest)
+
+
+def write_case(workload: Workload, folder: Path) -> None:
+    """Train an ensemble, and write its manifest, its requests and, last, its pickle."""
+    progress(f"{workload.name}: training, then `{workload.command}`")
+    dataset = workload.generate()
+    table = dataset.table[:TRAINING_ROWS]
+    np.random.seed(0)  # estimators without a `random_state` draw from it
+    with threadpool_limits(1):  # faster for so few rows, and the models do not record it
+        members = workload.train(table, dataset.targets[:TRAINING_ROWS])
+
+    served = folder / workload.name
+    served.mkdir(parents=True, exist_ok=True)
+    with fresh_profiles():
+        if workload.command == "save":
+            ensemblectl.save(served, members, data=table, batched=True, verify=False)
+        else:
+            table.to_csv(folder / "sample.csv", index=False)
+            run_init(members, folder / "sample.csv", served)
+
+    records = json.loads(dataset.table[TRAINING_ROWS:].to_json(orient="records"))
+    bodies = [json.dumps({"instances": [record]}) for record in records]
+    (folder / "requests.jsonl").write_text("\n".join(bodies))
+    (folder / "library.pickle").write_bytes(pickle.dumps(LibraryEnsemble(members, table)))
+
+
+def provide_case(workload: Workload, models: Path) -> Case:
+    """Return an ensemble from the folder of models, after writing it if it is missing."""
+    folder = models / workload.name
+    pickled = folder / "library.pickle"
+    if not pickled.exists():
+        write_case(workload, folder)
+
+    bodies = (folder / "requests.jsonl").read_bytes().splitlines()
+    records = [json.loads(body)["instances"][0] for body in bodies[:CHECKED_RECORDS]]
+    library: LibraryEnsemble = pickle.loads(pickled.read_bytes())
+    with threadpool_limits(1):
+        expected = library.predict(records)
+    requests = Target("", {"Content-Type": "application/json"}, bodies[0], bodies[1:])
+    return Case(workload.name, folder / workload.name / "ensemble.yaml", pickled, requests, expected)
+
+
+def require_library_results(case: Case, requests: Target) -> None:
+    """Raise RuntimeError if responses differ from the library's results. Concurrent requests exercise batching."""
+    bodies = [requests.body, *requests.further_bodies][:CHECKED_RECORDS]
+    targets = [replace(requests, body=body) for body in bodies]
+    with ThreadPoolExecutor(CHECKED_RECORDS) as pool:
+        responses = list(pool.map(partial(ask, timeout=TIMEOUT_SECONDS), targets))
+    predictions = [json.loads(response)["predictions"] for response in responses]
+    difference = np.abs(np.reshape(predictions, case.expected.shape) - case.expected).max()
+    if not difference <= TOLERANCE:
+        raise RuntimeError(f"{case.name}: {requests.url} differs from the library's results by {difference:.2g}")
+
+
+def await_checked_responses(case: Case, server: Server, url: str) -> Running:
+    """Wait for the first response of a server that has just been started, and check its results."""
+    started = time.perf_counter()
+    requests = replace(case.requests, url=url)
+    server.first_answer(requests, TIMEOUT_SECONDS)
+    seconds = time.perf_counter() - started
+    require_library_results(case, requests)
+    return Running(requests, seconds)
+
+
+@contextmanager
+def serve_with_mosec(case: Case, peer: Peer, installation: Mapping[str, str]) -> Iterator[Running]:
+    """Serve all members in each of the peer's processes."""
+    settings = {"ENSEMBLE": str(case.pickled), "PROCESSES": str(peer.processes), "BATCH": str(peer.batch)}
+    port = free_port()
+    arguments = ["-m", "benchmarks.workloads.breadth_mosec", "--address", "127.0.0.1", "--port", str(port)]
+    arguments += ["--log-level", "error", "--timeout", "60000"]
+    with closing(Server(arguments, {**installation, **ONE_THREAD, **settings})) as server:
+        yield await_checked_responses(case, server, f"http://127.0.0.1:{port}/predict")
+
+
+def measure_peer(mosec: Running, seconds: float, warm_seconds: float = WARM_SECONDS) -> Load:
+    """Put mosec under load, and return when it is idle again."""
+    load = wrk(mosec.requests, CONNECTIONS, seconds, warm_seconds)
+    time.sleep(load.p99_ms / 1000)  # it finishes the requests that wrk has left
+    return load
+
+
+def start_best_peer(case: Case, installation: Mapping[str, str], servers: ExitStack) -> tuple[Peer, Running]:
+    """Start each configuration of mosec, and return the fastest. The others stay idle."""
+    running = {}
+    rates = {}
+    for peer in PEERS:
+        running[peer] = servers.enter_context(serve_with_mosec(case, peer, installation))
+        rates[peer] = measure_peer(running[peer], TRIAL_SECONDS, TRIAL_WARM_SECONDS).per_second
+        progress(f"{case.name}: mosec with {peer.processes} x {peer.batch} serves {rates[peer]:.0f} requests/s")
+    best = max(rates, key=rates.__getitem__)
+    return best, running[best]
+
+
+def measure_start(case: Case, seconds: float, starts: Starts) -> None:
+    """Run plain `up`, put it under load at once, and stop it when it has tuned itself."""
+    port = free_port()
+    model = f"http://127.0.0.1:{port}/v1/models/{case.name}"
+    with closing(start_up(case.manifest, port)) as server:
+        ours = await_checked_responses(case, server, f"{model}:predict")
+        starts.first_response_seconds.append(ours.first_response_seconds)
+        try:
+            starts.loads.append(wrk(ours.requests, CONNECTIONS, seconds, WARM_SECONDS))
+        except FailedRequestsError as error:
+            # The worst ratio must show this, and the other ensembles are still of interest.
+            progress(f"{case.name}: counted as 0 requests/s: {error}")
+            starts.loads.append(Load(0, math.nan, math.nan))
+            return
+        wait_until_tuned(f"http://127.0.0.1:{port}")
+        require_library_results(case, ours.requests)  # other engines may serve by now
+
+
+def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Starts]:
+    """Measure each start between two runs of mosec, which never overlap with our server's background work."""
+    measured = {FIRST_START: Starts(), RESTART: Starts()}
+    before = measure_peer(mosec, effort.seconds)
+    for _ in range(effort.rounds):
+        with fresh_profiles():
+            for starts in measured.values():
+                measure_start(case, effort.seconds, starts)
+                after = measure_peer(mosec, effort.seconds)
+                starts.peer_rates.append(mean([before.per_second, after.per_second]))
+                starts.peer_p99_ms.append(mean([before.p99_ms, after.p99_ms]))
+                before = after
+    return measured
+
+
+def compare_with_mosec(
+    workload: Workload, models: Path, installation: Mapping[str, str], effort: Effort
+) -> list[Comparison]:
+    """Measure one ensemble at a first start and at a restart."""
+    case = provide_case(workload, models)
+    with ExitStack() as servers:
+        peer, mosec = start_best_peer(case, installation, servers)
+        measured = measure_starts(case, mosec, effort)
+
+    comparisons = []
+    for start, starts in measured.items():
+        rate_ratio = ratio(starts.rates, starts.peer_rates)
+        row = [
+            workload.name,
+            workload.command,
+            start,
+            f"{median(starts.rates):,.0f}",
+            f"{median(starts.peer_rates):,.0f}",
+            f"{rate_ratio:.2f}",
+            f"{median(load.p99_ms for load in starts.loads):.0f}",
+            f"{median(starts.peer_p99_ms):.0f}",
+            f"{median(starts.first_response_seconds):.1f}",
+            f"{mosec.first_response_seconds:.1f}",
+            f"{peer.processes} x {peer.batch}",
+        ]
+        progress(" | ".join(row))
+        comparisons.append(Comparison(workload.name, start, rate_ratio, row))
+    return comparisons
+
+
+def describe_worst(comparisons: Sequence[Comparison], start: str) -> list[str]:
+    """Return the table's row for the lowest ratio at one kind of start."""
+    candidates = [comparison for comparison in comparisons if comparison.start == start]
+    worst = min(candidates, key=lambda comparison: comparison.ratio)
+    cells = {
+        "ensemble": f"worst: {worst.name}",
+        "start": start,
+        "ratio": f"{worst.ratio:.2f} ({verdict(worst.ratio, MIN_RATIO)})",
+    }
+    return [cells.get(column, "") for column in HEADER]
+
+
+def describe_method(workloads: Sequence[Workload], effort: Effort) -> str:
+    """Return the text above the table."""
+    ensembles = "; ".join(f"`{workload.name}` is {workload.description}" for workload in workloads)
+    return (
+        f"{ensembles}. The models have their libraries' default settings, and are trained on {TRAINING_ROWS:,} "
+        "synthetic rows: texts, or 32 numbers with 3% nulls and 8 categories. On a table, each scikit-learn member is "
+        f"a pipeline with a ColumnTransformer. wrk posts {RECORDS} different JSON records, one in each request, over "
+        f"{CONNECTIONS} connections from the same cores. ensemblectl runs plain `up` on the unedited manifest, without "
+        "thread variables. A first start has an empty cache, and a restart has the cache that it left after tuning. "
+        f"After a server's first response, {CHECKED_RECORDS} responses are compared with the library's results. Load "
+        f"then begins at once, with {WARM_SECONDS} s of warm-up and {effort.seconds:g} s that count; p99 covers both. "
+        "A run with a failed request counts as 0 requests/s. mosec gets the same warm-up. It has one thread in each "
+        f"process and `n_jobs=1`, batches requests within 2 ms, and runs the fastest of {len(PEERS)} configurations. "
+        f"Its figures are the means of a run before and a run after each start. Rounds: {effort.rounds}, with medians."
+    )
+
+
+def select_workloads() -> list[Workload]:
+    """Return the ensembles that the variable ONLY names, or all."""
+    workloads = {workload.name: workload for workload in WORKLOADS}
+    only = os.environ.get("ONLY")
+    names = only.split(",") if only else list(workloads)
+    if not set(names) <= set(workloads):
+        raise RuntimeError(f"ONLY: got {only!r}, expected some of {', '.join(workloads)}")
+    return [workloads[name] for name in names]
+
+
+def measure_breadth(effort: Effort) -> Report:
+    """Measure the selected ensembles."""
+    workloads = select_workloads()
+    for variable in filter(is_thread_variable, list(os.environ)):
+        del os.environ[variable]  # `init` and `save` would inherit it
+
+    comparisons = []
+    with install_mosec() as installation, tempfile.TemporaryDirectory() as scratch:
+        models = Path(os.environ.get("MODELS") or scratch).resolve()
+        for workload in workloads:
+            comparisons += compare_with_mosec(workload, models, installation, effort)
+    rows = [comparison.row for comparison in comparisons]
+    rows += [describe_worst(comparisons, start) for start in (FIRST_START, RESTART)]
+    return Report(describe_method(workloads, effort), HEADER, rows)
+
+
+if __name__ == "__main__":
+    main(measure_breadth, seconds=4, rounds=1)
