@@ -158,18 +158,31 @@ def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
     assert parse_model_profiles([document]).get(digest, "A100", "FP32") == expected
 
 
-def test_upgrade_changes_no_hash_of_a_pushed_manifest() -> None:
-    folder = Path(__file__).parent / "5f9acb54"
-    spec = load_manifest((folder / "pushed/s3.yaml").read_text(), folder="/models").ensemble.spec
-    hashes = json.loads((folder / "hashes.json").read_text())["pushed/s3.yaml"]
+@pytest.mark.parametrize(
+    ("commit", "manifest"),
+    [
+        ("5f9acb54", "pushed/s3.yaml"),
+        ("f7ceee30", "saved/batched/ensemble.yaml"),
+        ("f7ceee30", "saved/records/ensemble.yaml"),
+        ("f7ceee30", "saved/rule/ensemble.yaml"),
+        ("f7ceee30", "saved/python-member/ensemble.yaml"),
+    ],
+)
+def test_upgrade_changes_no_hash_of_a_generated_manifest(commit: str, manifest: str) -> None:
+    folder = Path(__file__).parent / commit
+    spec = load_manifest((folder / manifest).read_text(), folder="/models").ensemble.spec
+    hashes = json.loads((folder / "hashes.json").read_text())[manifest]
     digests = {member.name: member.model.sha256 for member in spec.members}
     assert hash_pod_revision(spec, digests) == hashes["revision"]
     assert hash_spec_revision(spec, digests) == hashes["edition"]
     assert hash_desired_spec(spec) == hashes["asked"]
 
 
-def test_stored_revision_keeps_its_runtime() -> None:
-    record = parse_spec_revision(json.loads((Path(__file__).parent / "5f9acb54/edition.json").read_text()), "uid-1")
+@pytest.mark.parametrize(("commit", "number", "version"), [("5f9acb54", 5, "0.5.0"), ("f7ceee30", 6, "0.6.0")])
+def test_stored_revision_keeps_its_runtime(commit: str, number: int, version: str) -> None:
+    body = json.loads((Path(__file__).parent / commit / "edition.json").read_text())
 
-    assert record.runtime.release == 5
-    assert record.runtime.images["onnx"] == "localhost/ensemble-runtime:0.5.0-onnx"
+    record = parse_spec_revision(body, "uid-1")
+
+    assert record.runtime.release == number
+    assert record.runtime.images["onnx"] == f"localhost/ensemble-runtime:{version}-onnx"
