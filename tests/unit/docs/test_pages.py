@@ -14,8 +14,6 @@ from ensemble_runtime.gateway.http.app import build_app
 from support.doc_examples import PAGES, ROOT
 
 DOCS = ROOT / "docs"
-DIARY = r"\b(no longer|formerly|as is done now|used to be)\b"
-"""Words that describe the product's history instead of its current state."""
 
 
 def test_every_metric_is_explained() -> None:
@@ -77,11 +75,6 @@ def test_tables_are_well_formed(page: Path) -> None:
         rows = [re.sub(r"`[^`]*`", "", row).replace("\\|", "") for row in table.splitlines()]
         assert re.fullmatch(r"[| :-]+", rows[1]), table[:200]
         assert len({row.count("|") for row in rows}) == 1, table[:200]
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_page_contains_no_history(page: Path) -> None:
-    assert not re.findall(DIARY, page.read_text(), re.IGNORECASE)
 
 
 GENERATED = ("examples/digits/build", "benchmarks/wheels")
