@@ -194,7 +194,8 @@ class Ensemble:
         for side in sides:
             made = program(side, self._work, self._device, self._folder, free_port())
             self._targets[side] = made.target
-            self._servers[side] = stack.enter_context(closing(Server(made.arguments, made.environment)))
+            server = Server(made.arguments, made.environment, is_ours=side in (RUNTIME, AS_ONE))
+            self._servers[side] = stack.enter_context(closing(server))
 
     def _await(self, sides: Sequence[str], patience: float) -> None:
         """Wait up to `patience` seconds for all these variants."""

@@ -27,7 +27,7 @@ from benchmarks.gpu.gpu_models import ARCHITECTURES, VOCABULARY
 from benchmarks.gpu.gpu_sides import find_device
 from benchmarks.harness.common import RESULTS, Report, progress, publish
 from benchmarks.harness.load import Target, infer
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import ask, free_port, start_up
 
 WORKFLOWS = ("image", "image-any", "text")
 ANY_IMAGE = {"name": "image", "datatype": "UINT8", "shape": [-1, -1, 3]}
@@ -127,7 +127,7 @@ def measure(manifest: dict[str, Any], folder: Path, seconds: float, *, small: bo
     base, environment = f"http://127.0.0.1:{port}", {"XDG_CACHE_HOME": str(folder / "cache")}
     request_input = ANY_IMAGE if "transforms" in manifest["spec"] else manifest["spec"]["inputs"][0]
     target = build_request(base, request_input, small=small)
-    with closing(Server((*_CLI, "up", str(file), "--port", str(port)), environment)) as server:
+    with closing(start_up(file, port, environment=environment)) as server:
         server.first_answer(target, STARTUP_TIMEOUT)
         rate = ROWS * responses_per_second(target, 4 if small else CONNECTIONS, seconds, 1.0, 1)
         (stats,) = json.loads(ask(Target(f"{base}/v2/models/stats", {}, b""), 10))["model_stats"]

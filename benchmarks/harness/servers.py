@@ -16,7 +16,7 @@ import time
 import tomllib
 import urllib.error
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -38,6 +38,18 @@ def is_thread_variable(name: str) -> bool:
 def without_thread_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment as users have it, in which our servers must size their thread pools themselves."""
     return {name: value for name, value in environment.items() if not is_thread_variable(name)}
+
+
+@contextlib.contextmanager
+def hide_thread_variables() -> Iterator[None]:
+    """Remove this process's thread variables for a while, around code that starts our processes by itself."""
+    hidden = {name: value for name, value in os.environ.items() if is_thread_variable(name)}
+    for name in hidden:
+        del os.environ[name]
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
 
 
 class Server:

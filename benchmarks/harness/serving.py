@@ -15,7 +15,7 @@ from types import MappingProxyType
 
 import psutil
 
-from benchmarks.harness.servers import free_port
+from benchmarks.harness.servers import free_port, without_thread_variables
 from ensemble_runtime.config import Listen, RuntimeConfig
 
 PATIENCE = 120.0
@@ -63,9 +63,8 @@ def _server(
     arguments: list[str], port: int, ready: str, environment: Mapping[str, str] = MappingProxyType({})
 ) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
     with tempfile.TemporaryFile() as log:
-        process = subprocess.Popen(
-            [sys.executable, *arguments], stdout=log, stderr=log, env={**os.environ, **environment}
-        )
+        variables = without_thread_variables({**os.environ, **environment})
+        process = subprocess.Popen([sys.executable, *arguments], stdout=log, stderr=log, env=variables)
         try:
             _await_ready(process, port, ready)
             yield f"http://127.0.0.1:{port}", process

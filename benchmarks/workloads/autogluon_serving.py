@@ -32,7 +32,7 @@ import yaml
 from benchmarks.harness.common import Effort, Report, alternate, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, latency, throughput
 from benchmarks.harness.peer import install_mosec
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import Server, ask, free_port, start_up, wait_until_tuned
 from benchmarks.workloads import autogluon_predictors
 
 sys.path.append(str(Path(__file__).parents[2] / "tests"))
@@ -130,13 +130,15 @@ def start_process() -> ProcessPoolExecutor:
 
 @contextmanager
 def serve_ensemble(recipe: str) -> Iterator[tuple[str, int]]:
-    """Run `ensemblectl up`, and yield the URL of predictions and the pid."""
+    """Run `ensemblectl up`, and after autotuning yield the URL of predictions and the pid."""
     port = free_port()
     manifest = provide_manifest(recipe)
-    command = [*CLI, "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
-    with closing(Server(command, {"XDG_CACHE_HOME": str(manifest.parent / "cache")})) as server:
-        url = f"http://127.0.0.1:{port}/v1/models/churn:predict"
+    base = f"http://127.0.0.1:{port}"
+    environment = {"XDG_CACHE_HOME": str(manifest.parent / "cache")}
+    with closing(start_up(manifest, port, environment=environment)) as server:
+        url = f"{base}/v1/models/churn:predict"
         server.first_answer(build_request(url, recipe, 1), 900)
+        wait_until_tuned(base)
         yield url, server.pid
 
 
@@ -263,7 +265,7 @@ def compare(effort: Effort) -> Report:
         f"AutoGluon {version('autogluon.tabular')} on the table of examples/autogluon, with two stack levels. The "
         "record without free text has numbers, categories and a date, and goes to three folds of LightGBM, XGBoost "
         "and CatBoost. The other timings use five folds of those and of the torch MLP, and a random forest. "
-        "ensemblectl serves the manifest of `init` with `up --wait-for-profiles`, and is timed "
+        "ensemblectl serves the manifest of `init` with `up`, and after autotuning is timed "
         "over HTTP with JSON records. AutoGluon is persisted and timed in its process. mosec batches up to 16 "
         "requests, with one process or one per core, whichever is faster. wrk runs on the same cores. Medians of "
         f"{effort.rounds} alternating runs of {effort.seconds:g} s. Memory is the proportional set size of all "

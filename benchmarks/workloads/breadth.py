@@ -33,7 +33,14 @@ from benchmarks.harness.common import Effort, Report, cores, main, progress, rat
 from benchmarks.harness.load import FailedRequestsError, Load, Target, wrk
 from benchmarks.harness.peer import ONE_THREAD, install_mosec
 from benchmarks.harness.planned import fresh_profiles
-from benchmarks.harness.servers import Server, ask, free_port, is_thread_variable, start_up, wait_until_tuned
+from benchmarks.harness.servers import (
+    Server,
+    ask,
+    free_port,
+    hide_thread_variables,
+    start_up,
+    wait_until_tuned,
+)
 from benchmarks.workloads.breadth_models import RECORDS, TRAINING_ROWS, WORKLOADS, LibraryEnsemble, Members, Workload
 
 MIN_RATIO = 0.9
@@ -41,6 +48,7 @@ CONNECTIONS = 64
 WARM_SECONDS = 2
 TRIAL_SECONDS = 1.5
 TRIAL_WARM_SECONDS = 0.5
+SAMPLE_ROWS = 200
 CHECKED_RECORDS = 16
 TOLERANCE = 1e-4
 TIMEOUT_SECONDS = 300
@@ -154,9 +162,9 @@ def write_case(workload: Workload, folder: Path) -> None:
 
     served = folder / workload.name
     served.mkdir(parents=True, exist_ok=True)
-    with fresh_profiles():
+    with fresh_profiles(), hide_thread_variables(), threadpool_limits(1):
         if workload.command == "save":
-            ensemblectl.save(served, members, data=table, batched=True, verify=False)
+            ensemblectl.save(served, members, data=table[:SAMPLE_ROWS], batched=True, verify=False)
         else:
             table.to_csv(folder / "sample.csv", index=False)
             run_init(members, folder / "sample.csv", served)
@@ -340,9 +348,6 @@ def select_workloads() -> list[Workload]:
 def measure_breadth(effort: Effort) -> Report:
     """Measure the selected ensembles."""
     workloads = select_workloads()
-    for variable in filter(is_thread_variable, list(os.environ)):
-        del os.environ[variable]  # `init` and `save` would inherit it
-
     comparisons = []
     with install_mosec() as installation, tempfile.TemporaryDirectory() as scratch:
         models = Path(os.environ.get("MODELS") or scratch).resolve()

@@ -7,7 +7,6 @@ Environment variables:
 
 from __future__ import annotations
 
-import json
 import os
 import tempfile
 import time
@@ -21,10 +20,10 @@ from statistics import median
 from benchmarks.harness.common import Effort, Report, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, infer
 from benchmarks.harness.peer import install_mosec
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import Server, ask, free_port, is_tuning, start_up
 from benchmarks.workloads import trees
 from benchmarks.workloads.real_engines import ONNX_RUNTIME
-from benchmarks.workloads.real_workloads import CLI, prepare_images, run_cli
+from benchmarks.workloads.real_workloads import prepare_images, run_cli
 
 FIRST_START, RESTART, MOSEC = "ensemblectl, first start", "ensemblectl, restart", "mosec"
 MAX_RATIOS = {FIRST_START: 3.0, RESTART: 2.0}
@@ -109,9 +108,7 @@ def start_ours(case: Case, cache: str) -> Start:
     port = free_port()
     base = f"http://127.0.0.1:{port}"
     started = time.perf_counter()
-    with closing(
-        Server([*CLI, "up", str(case.manifest), "--port", str(port), "-v"], {"XDG_CACHE_HOME": cache})
-    ) as server:
+    with closing(start_up(case.manifest, port, "-v", environment={"XDG_CACHE_HOME": cache})) as server:
         server.first_answer(case.request(base), TIMEOUT_SECONDS)
         seconds = time.perf_counter() - started
         tuning = send_while_tuning(base, case.request(base))
@@ -137,12 +134,6 @@ def send_while_tuning(base: str, request: Target) -> str:
         time.sleep(PAUSE_SECONDS)  # the server prints its stages just after it is ready
         return "none"
     return f"{time.perf_counter() - started:.0f} s; {failures} of {requests} requests failed"
-
-
-def is_tuning(base: str) -> bool:
-    """Return whether the server is still going to switch engines."""
-    statistics = json.loads(ask(Target(f"{base}/v2/models/stats", {}, b""), TIMEOUT_SECONDS))
-    return "tuning" in statistics["model_stats"][0]["update"]
 
 
 def compare(name: str, case: Case, installation: Mapping[str, str], rounds: int) -> list[list[str]]:

@@ -16,12 +16,14 @@ import sys
 import tempfile
 import time
 import urllib.request
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from benchmarks.harness.common import Effort, Report, main, progress, verdict
+from benchmarks.harness.servers import hide_thread_variables, wait_until_tuned
 
 sys.path.append(str(Path(__file__).parents[2] / "tests"))
 from support.environments import CACHE
@@ -102,7 +104,11 @@ def request_mask(url: str, scan: Path) -> bytes:
 
 def measure_server(manifest: Path, warm_up: Path, scan: Path) -> tuple[Measurement, list[str]]:
     """Run `ensemblectl up`, and return its measurement with the engines that it has selected."""
-    with serve(manifest, "--wait-for-profiles") as server, sample_memory(server.pid, SAMPLE_SECONDS) as samples:
+    with ExitStack() as stack:
+        with hide_thread_variables():
+            server = stack.enter_context(serve(manifest))
+        wait_until_tuned(server.url)
+        samples = stack.enter_context(sample_memory(server.pid, SAMPLE_SECONDS))
         request_mask(server.url, warm_up)
         started = time.monotonic()
         mask = request_mask(server.url, scan)
@@ -126,7 +132,7 @@ def benchmark(_: Effort) -> Report:
         f"patches of {' x '.join(map(str, MODEL.patch))} and {MODEL.classes} classes. One synthetic scan of three "
         f"patches, with {MODEL.folds} folds and no mirroring, in FP32 on CPU. Times are from the file to the mask, "
         "after a scan of one patch, from one run each. Memory is the peak PSS of all processes, sampled once a second, "
-        f"and for the server after its start. Its engines: {', '.join(engines) or 'the reference'}.",
+        f"and for the server after autotuning. Its engines: {', '.join(engines) or 'the reference'}.",
         ["Side", "Seconds", "Speedup", "Peak MiB", "Voxels equal to nnU-Net's"],
         [
             ["nnUNetv2_predict -npp 0 -nps 0", f"{theirs.seconds:.1f}", "1", f"{theirs.peak_bytes >> 20:,}", ""],

@@ -23,7 +23,7 @@ import psutil
 
 from benchmarks.harness.common import Effort, Report, main, progress, ratio, verdict
 from benchmarks.harness.load import wrk
-from benchmarks.harness.servers import Server, free_port
+from benchmarks.harness.servers import Server, free_port, wait_until_tuned
 from benchmarks.workloads.commands import BASE, install_commit
 from benchmarks.workloads.real_workloads import Workload, prepare_images, run_cli
 from ensemblectl.manifest_file import read_manifest
@@ -65,16 +65,18 @@ def measure_pss(pid: int) -> int:
     return sum(process.memory_full_info().pss for process in (root, *root.children(recursive=True)))
 
 
-def serve(manifest: Path, workload: Workload, environment: dict[str, str], seconds: float) -> Run:
+def serve(manifest: Path, workload: Workload, environment: dict[str, str], seconds: float, *options: str) -> Run:
     """Start a server, put it under load, and measure its memory afterwards."""
     port = free_port()
-    request = workload.request(f"http://127.0.0.1:{port}", workload.rows[:1])
+    base = f"http://127.0.0.1:{port}"
+    request = workload.request(base, workload.rows[:1])
     program = Path(environment["PYTHONPATH"], "bin", "ensemblectl")  # its module differs between commits
-    arguments = ["-P", str(program), "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
+    arguments = ["-P", str(program), "up", str(manifest), "--port", str(port), *options]
     started = time.perf_counter()
-    with closing(Server(arguments, environment)) as server:
+    with closing(Server(arguments, environment, is_ours=True)) as server:
         server.first_answer(request, TIMEOUT_SECONDS)
         first_response_seconds = time.perf_counter() - started
+        wait_until_tuned(base)
         load = wrk(request, CONNECTIONS, seconds, WARM_UP_SECONDS)
         server.first_answer(request, TIMEOUT_SECONDS)  # the queue is empty afterwards
         run = Run(first_response_seconds, measure_pss(server.pid) / 2**20, load.per_second, load.p99_ms)
@@ -105,7 +107,8 @@ def benchmark(effort: Effort) -> Report:
             OURS: {"XDG_CACHE_HOME": str(MODELS / "cache-ours"), "PYTHONPATH": str(our_site)},
         }
         for environment in sides.values():
-            serve(manifest, workload, environment, seconds=1)  # profiles the members, and fills the engine cache
+            # Both commits need full profiles and a filled engine cache, and `optimize` has filled only our cache.
+            serve(manifest, workload, environment, 1, "--wait-for-profiles")
         for _ in range(effort.rounds):
             for side, environment in sides.items():
                 runs[side].append(serve(manifest, workload, environment, effort.seconds))

@@ -27,7 +27,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness.common import Effort, Report, main, progress, verdict
 from benchmarks.harness.load import Target
-from benchmarks.harness.servers import Server, ask, export_commit, free_port
+from benchmarks.harness.servers import Server, ask, export_commit, free_port, wait_until_tuned
 from benchmarks.harness.serving import processor_seconds
 from ensemblectl.integrations.nnunet.importer import declare_serving
 
@@ -182,10 +182,11 @@ def measure_side(name: str, tree: Path, manifest: Path, effort: Effort) -> Cost:
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     environment = {"PYTHONPATH": f"{tree}/runtime:{tree}/operator", "XDG_CACHE_HOME": str(manifest.parent / name)}
-    arguments = ["-c", _ENSEMBLECTL, "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
+    arguments = ["-c", _ENSEMBLECTL, "up", str(manifest), "--port", str(port)]
     volume = np.random.default_rng(0).random(VOLUME_SHAPE, np.float32)
-    with closing(Server(arguments, environment)) as server:
+    with closing(Server(arguments, environment, is_ours=True)) as server:
         server.first_answer(Target(f"{url}/v2/health/ready", {}, b""), _PATIENCE)
+        wait_until_tuned(url)
         predict_volume(url, volume)
         roles = find_roles(url)
         before = read_seconds(server, roles)

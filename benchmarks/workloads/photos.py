@@ -28,7 +28,7 @@ from sklearn.datasets import load_sample_image
 
 from benchmarks.harness.common import Effort, Report, alternate, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, wrk
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import ask, free_port, start_up, without_thread_variables
 from benchmarks.harness.serving import PATIENCE, processor_seconds
 from ensemble_operator.api.ensemble import API_VERSION
 
@@ -141,9 +141,10 @@ def serve(ensemble: Ensemble) -> Iterator[Served]:
         ensemble.write_manifest(file)
         environment = {"XDG_CACHE_HOME": folder}
         command = [sys.executable, *CLI, "plan", file, "-o", "json"]
-        plan = subprocess.run(command, env=os.environ | environment, stdout=subprocess.PIPE, check=True)
+        variables = without_thread_variables(os.environ | environment)
+        plan = subprocess.run(command, env=variables, stdout=subprocess.PIPE, check=True)
         port = free_port()
-        with closing(Server((*CLI, "up", str(file), "--port", str(port)), environment)) as server:
+        with closing(start_up(file, port, environment=environment)) as server:
             served = Served(
                 f"http://127.0.0.1:{port}/v2/models/photos/infer", server.pid, json.loads(plan.stdout)["rate"]
             )

@@ -36,9 +36,9 @@ from numpy.typing import NDArray
 from benchmarks.harness.common import Effort, Report, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Target
 from benchmarks.harness.peer import install_mosec
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import Server, ask, free_port, start_up, wait_until_tuned
 from benchmarks.workloads.real_engines import NNCF, ONNX_RUNTIME, OPENVINO, OPENVINO_FP32
-from benchmarks.workloads.real_workloads import CLI, Workload, prepare_images, prepare_texts, run_cli
+from benchmarks.workloads.real_workloads import Workload, prepare_images, prepare_texts, run_cli
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 
 ENGINES = Path(__file__).parent / "real_engines.py"
@@ -121,9 +121,11 @@ class Comparison:
         base = f"http://127.0.0.1:{port}"
         sample = self._save("sample.npy", self._seen[:SAMPLE_ROWS])
         plan = json.loads(self._run("plan", manifest, "--data", sample, "--output", "json"))
-        command = [*CLI, "up", str(self._folder / manifest), "--port", str(port), "--wait-for-profiles"]
-        command += ["--data", str(self._folder / sample)]
-        self._start(command, self._environment, self._workload.request(base, self._unseen[:1]))
+        options = ("--data", str(self._folder / sample))
+        server = start_up(self._folder / manifest, port, *options, environment=self._environment)
+        self._stack.enter_context(closing(server))
+        server.first_answer(self._workload.request(base, self._unseen[:1]), STARTUP_TIMEOUT)
+        wait_until_tuned(base)
         side = Side(name, group, lambda rows: self._workload.request(base, rows), planned=f"{plan['rate']:.1f}")
         side.has_target = True
         side.is_scored = group != BF16

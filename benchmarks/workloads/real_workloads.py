@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 
 from benchmarks.harness.common import progress
 from benchmarks.harness.load import Target, infer
+from benchmarks.harness.servers import without_thread_variables
 from benchmarks.workloads.real_engines import SIDE
 
 CLI = ("-m", "ensemblectl")
@@ -68,7 +70,8 @@ def run_cli(*arguments: str, folder: Path, environment: dict[str, str] | None = 
     """
     progress(f"ensemblectl {' '.join(arguments)}")
     command = [sys.executable, *CLI, *arguments]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    variables = without_thread_variables(environment or os.environ)
+    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"ensemblectl {arguments[0]}: {done.stderr.strip()[-1000:]}")
     return done.stdout

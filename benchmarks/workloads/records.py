@@ -26,7 +26,7 @@ from benchmarks.harness.common import Effort, Report, alternate, cores, main, pr
 from benchmarks.harness.load import Load, Target, wrk
 from benchmarks.harness.peer import install_mosec
 from benchmarks.harness.planned import fresh_profiles
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import Server, ask, free_port, start_up, wait_until_tuned
 from benchmarks.workloads import records_models as models
 
 CLI = ("-m", "ensemblectl")
@@ -120,10 +120,11 @@ def serve_ensemble(paths: Sequence[Path], *options: str) -> Iterator[tuple[str, 
         command = [sys.executable, *CLI, "init", *paths, "--name", "churn", *options]
         manifest.write_bytes(subprocess.check_output(command, cwd=scratch))
         port = free_port()
-        arguments = [*CLI, "up", str(manifest), "--port", str(port), "--wait-for-profiles"]
-        with closing(Server(arguments, {})) as server:
-            url = f"http://127.0.0.1:{port}/v1/models/churn:predict"
+        base = f"http://127.0.0.1:{port}"
+        with closing(start_up(manifest, port)) as server:
+            url = f"{base}/v1/models/churn:predict"
             server.first_answer(build_requests(url, folder, 1), 900)
+            wait_until_tuned(base)
             yield url, manifest
 
 

@@ -21,7 +21,7 @@ from benchmarks.harness.common import Effort, Report, cores, main, progress
 from benchmarks.harness.load import Target
 from benchmarks.harness.peer import install_mosec
 from benchmarks.harness.planned import fresh_profiles
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import Server, ask, free_port, start_up, wait_until_tuned
 from benchmarks.workloads import records, records_models
 from benchmarks.workloads import saved_functions as functions
 
@@ -87,10 +87,11 @@ WORKLOADS = (
 def serve_saved(saved: Saved) -> Iterator[Target]:
     """Serve the unedited manifest after autotuning."""
     port = free_port()
-    arguments = [*records.CLI, "up", str(saved.manifest), "--port", str(port), "--wait-for-profiles"]
-    with closing(Server(arguments, {})) as server:
-        target = replace(saved.requests, url=f"http://127.0.0.1:{port}{saved.route}")
+    base = f"http://127.0.0.1:{port}"
+    with closing(start_up(saved.manifest, port)) as server:
+        target = replace(saved.requests, url=f"{base}{saved.route}")
         server.first_answer(target, 900)
+        wait_until_tuned(base)
         yield target
 
 

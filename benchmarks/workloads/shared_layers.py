@@ -7,9 +7,7 @@ Environment variables:
 
 from __future__ import annotations
 
-import json
 import os
-import time
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from itertools import repeat
@@ -22,11 +20,11 @@ import psutil
 from benchmarks.harness.common import Effort, Report, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import Target, infer
 from benchmarks.harness.peer import install_mosec
-from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.harness.servers import Server, free_port, start_up, wait_until_tuned
 from benchmarks.harness.serving import processor_seconds
 from benchmarks.workloads.real import ENGINES, STARTUP_TIMEOUT, send_for
 from benchmarks.workloads.real_engines import OPENVINO_FP32, SIDE
-from benchmarks.workloads.real_workloads import CLI, run_cli
+from benchmarks.workloads.real_workloads import run_cli
 from benchmarks.workloads.shared_layers_models import CLASSES, WORKLOADS, Folds, export_folds
 
 CONNECTIONS, PEER_BATCH = 8, 4
@@ -74,12 +72,10 @@ def start_ours(folds: Folds, models: Path, image: np.ndarray, stack: ExitStack) 
         manifest.write_text(run_cli("init", folds.name, *options, folder=models, environment=environment))
     port = free_port()
     base = f"http://127.0.0.1:{port}"
-    server = stack.enter_context(closing(Server([*CLI, "up", str(manifest), "--port", str(port)], environment)))
+    server = stack.enter_context(closing(start_up(manifest, port, environment=environment)))
     side = Side(server, infer(base, folds.name, image, "UINT8", "image"))
     side.predict()
-    statistics = Target(f"{base}/v2/models/{folds.name}/stats", {}, b"")
-    while json.loads(ask(statistics, STARTUP_TIMEOUT)).get("update", {}).get("tuning"):
-        time.sleep(1)
+    wait_until_tuned(base)
     progress(server.tail())
     return side
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,13 +24,12 @@ from benchmarks.harness.common import Effort, Report, alternate, cores, main, pr
 from benchmarks.harness.load import Load, Target, infer, wrk
 from benchmarks.harness.peer import ONEDAL, add_onedal, install_mosec
 from benchmarks.harness.planned import fresh_profiles
-from benchmarks.harness.servers import Server, ask, free_port
-from benchmarks.harness.serving import runtime
-from ensemble_operator.manifests.runtime_config import build_local_config
+from benchmarks.harness.servers import Server, ask, free_port, hide_thread_variables, start_up, wait_until_tuned
+from benchmarks.workloads.real_workloads import run_cli
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.backends.base import default_cpu_device, signature_specs
 from ensemble_runtime.backends.registry import get_backend, read_signature
-from ensemble_runtime.config import Listen, Member, ModelSource
+from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.registry import optimize_model
 from ensemble_runtime.engines.trees.nodes import flatten_forest
@@ -129,12 +127,16 @@ def serve_with_mosec(
 def serve_ensemble(paths: Sequence[Path]) -> Iterator[tuple[str, float]]:
     """Serve the manifest that `init` writes, profiled on the request; yield its URL and the predicted rows/s."""
     manifest = paths[0].with_name("ensemble.yaml")
-    command = [sys.executable, "-m", "ensemblectl", "init", *paths, "--name", "folds"]
-    manifest.write_bytes(subprocess.run(command, cwd=manifest.parent, capture_output=True, check=True).stdout)
+    manifest.write_text(run_cli("init", *map(str, paths), "--name", "folds", folder=manifest.parent))
     np.save(sample := manifest.with_name("rows.npy"), REQUEST)
-    prepared = prepare_planning(manifest, [], data=SampleFile(sample))
+    with hide_thread_variables():  # the profilers would inherit them
+        prepared = prepare_planning(manifest, [], data=SampleFile(sample))
     plan = make_plan(prepared.problem)
-    with runtime(build_local_config(prepared.ensemble, prepared.digests, plan, Listen())) as (base, _):
+    port = free_port()
+    base = f"http://127.0.0.1:{port}"
+    with closing(start_up(manifest, port, "--data", str(sample))) as server:
+        server.first_answer(infer(base, "folds", REQUEST, name="input"), 900)
+        wait_until_tuned(base)
         yield base, plan.rate
 
 

@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 
 from benchmarks.harness.common import Effort, Report, alternate, cores, main, progress, ratio
 from benchmarks.harness.load import Target, wrk
-from benchmarks.harness.servers import Server, ask, free_port
-from benchmarks.workloads.real_workloads import CLI, run_cli
+from benchmarks.harness.servers import ask, free_port, start_up
+from benchmarks.workloads.real_workloads import run_cli
 
 sys.path.append(str(Path(__file__).parents[2] / "tests"))
 from support.yolo.models import REQUIREMENT, build_offline_variables, provide_python
@@ -105,7 +105,7 @@ def benchmark(effort: Effort) -> Report:
         measure_loops(loops[:1], "onnx", 0)
 
         empty_cache = {"XDG_CACHE_HOME": stack.enter_context(TemporaryDirectory())}
-        server = Server((*CLI, "up", str(FOLDER / "ensemble.yaml"), "--port", str(port)), empty_cache)
+        server = start_up(FOLDER / "ensemble.yaml", port, environment=empty_cache)
         stack.enter_context(closing(server))
         (output,) = json.loads(server.first_answer(request, START_SECONDS))["outputs"]
         distance = measure_distance(np.reshape(output["data"], (-1, 6)), expected)
