@@ -39,6 +39,7 @@ from ensemble_runtime.backends.tables import SAMPLE_TABLE, make_example_inputs, 
 from ensemble_runtime.config import ColumnType, Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, Signature, TensorSignature
 from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
 
 ENTRY_FILE = "model.py"
@@ -305,11 +306,14 @@ def _create_instance(path: Path, class_name: str, device: Device, precision: str
         instance.load(LoadContext(folder, target, thread_count(device), precision))
         return instance
 
-    return instantiate_class(path, class_name, create)
+    return instantiate_class(path, class_name, create, thread_count(device))
 
 
-def instantiate_class(path: Path, class_name: str, create: Callable[[Any, Path], Any]) -> Any:
-    """Run a user's source file or archive, and return what `create` makes of the class and the extracted folder."""
+def instantiate_class(path: Path, class_name: str, create: Callable[[Any, Path], Any], threads: int = 1) -> Any:
+    """Run a user's source file or archive, and return what `create` makes of the class and the extracted folder.
+
+    The estimators that the code has loaded then predict with at most `threads` threads.
+    """
     with tempfile.TemporaryDirectory(prefix="ensembles-") as name:
         folder, file = Path(name), path
         if zipfile.is_zipfile(path):
@@ -326,6 +330,7 @@ def instantiate_class(path: Path, class_name: str, create: Callable[[Any, Path],
             if isinstance(error, ModuleNotFoundError):
                 message += "; install the package, or in a cluster set `placement.image` to an image that has it"
             raise classify_error(error, message) from error
+    limit_estimator_threads([instance, vars(type(instance)), vars(module)], threads)
     return instance
 
 

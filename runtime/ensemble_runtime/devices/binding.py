@@ -13,10 +13,10 @@ from typing import Any
 
 from ensemble_runtime.config import Device, DeviceKind, core_count
 from ensemble_runtime.devices import resources
+from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import DeviceUnavailableError
 
 _TOPOLOGY = Path("/sys/devices/system/cpu")
-_THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
 
 def thread_count(device: Device) -> int:
@@ -27,7 +27,7 @@ def thread_count(device: Device) -> int:
 
 
 def bind(device: Device) -> str:
-    """Bind this process to a device. A worker process calls this first.
+    """Bind this process to a device, and size its thread pools. A worker process calls this first.
 
     Returns:
         A description of the device, e.g. ``GPU-0e3f... 00000000:65:00.0`` or ``cores 0,1``; ``any 2 cores`` if the
@@ -36,15 +36,15 @@ def bind(device: Device) -> str:
     Raises:
         DeviceUnavailableError: The device is not on this machine, or torch is already imported.
     """
-    for variable in _THREAD_VARIABLES:
-        os.environ[variable] = str(thread_count(device))
     match device.kind:
         case DeviceKind.GPU:
-            return _bind_gpu(device)
+            description = _bind_gpu(device)
         case DeviceKind.CPU:
-            return _bind_cores(device)
+            description = _bind_cores(device)
         case DeviceKind.SIMULATED:
-            return f"simulated {device.type}"
+            description = f"simulated {device.type}"
+    limit_threads(thread_count(device))  # afterwards, so that new threads inherit the affinity
+    return description
 
 
 class SchedBatchPolicy:

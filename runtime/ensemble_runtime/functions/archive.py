@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 from pydantic import BaseModel
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
@@ -79,7 +80,7 @@ def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes,
 
 
 def read_archive(root: Path | zipfile.Path, threads: int) -> tuple[bytes, Mapping[str, Any]]:
-    """Return the layout as JSON, and the unpickled objects.
+    """Return the layout as JSON, and the unpickled objects, whose estimators use at most `threads` threads.
 
     Raises:
         ModelInvalidError: The archive is from another version of Python or a later release, or a package is missing.
@@ -94,9 +95,9 @@ def read_archive(root: Path | zipfile.Path, threads: int) -> tuple[bytes, Mappin
             objects = pickle.load(file)  # noqa: S301  # see the module's docstring
     except ImportError as error:
         raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
+    module_globals = [vars(module) for module in objects[MODULES_KEY].values()]
+    limit_estimator_threads([objects, module_globals], threads)
     sys.modules.update(objects[MODULES_KEY])
-    if "torch" in sys.modules:
-        sys.modules["torch"].set_num_threads(threads)
     return (root / _LAYOUT).read_bytes(), objects
 
 

@@ -56,7 +56,7 @@ class _Functions(Transform[FunctionsOptions]):
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         with zipfile.ZipFile(context.files[FUNCTIONS_ROLE]) as archive:
-            layout, objects = read_archive(zipfile.Path(archive), context.threads)
+            layout, objects = read_archive(zipfile.Path(archive), threads=1)
         self.layout = EnsembleLayout.model_validate_json(layout)
         self._preprocess = objects["preprocess"]
         self._combine = objects["combine"]

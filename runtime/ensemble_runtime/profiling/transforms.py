@@ -23,6 +23,7 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
 from ensemble_runtime.config.transforms.spec import get_memory_budget, list_transform_files
 from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
+from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
@@ -60,6 +61,7 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         for key, source in sources.items()
     }
     given = None if request.data is None else _read_items(request.data)
+    limit_threads(1)  # the CPU time would include threads that only spin
     before = read_process_memory()["VmRSS"]
     chain = load_chain(request, files, example_shape=request.item_shape)
     loaded = read_process_memory()["VmHWM"]

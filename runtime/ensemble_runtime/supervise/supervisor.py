@@ -27,6 +27,7 @@ from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.transforms.spec import list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
+from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.explanations.background import read_background
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
@@ -368,6 +369,7 @@ class Supervisor:
             return self.gateway(self.arena, self.doorbells, self.listeners, self._gateways.index(role))
         self.listeners.close()
         if role == COMBINER:
+            limit_threads(1)  # for a stacking model, or the user's rule
             return run_combination(self.arena, self.doorbells.only(()), self.models)
         if channel is None:
             return self._run_worker(role)

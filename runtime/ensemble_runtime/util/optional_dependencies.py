@@ -31,6 +31,7 @@ EXTRAS = {
         "orjson",
         "prometheus_client",
         "pynvml",
+        "threadpoolctl",
         "urllib3",
         "uvloop",
     ),

@@ -22,6 +22,7 @@ from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_
 from ensemble_runtime.backends.trees.model import Estimator, Forest, Tree, identity, sigmoid, softmax
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.util.optional_dependencies import import_library
@@ -62,11 +63,13 @@ class SKLearnBackend(TabularBackend):
         return not is_zip(path)
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        return describe_estimator(load_estimator(path), threads)
+        model = load_estimator(path)
+        limit_estimator_threads(model, threads)
+        return describe_estimator(model, threads)
 
 
 def describe_estimator(model: Any, threads: int) -> Estimator:
-    """Describe a loaded estimator, and limit its threads."""
+    """Describe a loaded estimator. Its boosters predict with `threads` threads."""
     _reject_collection(model)
     while _is_search(model):
         model = model.best_estimator_
@@ -171,7 +174,6 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         raise ModelInvalidError(f"got {_type_name(model)}, expected a fitted estimator that takes a table of features")
     parts = list(_walk(model, set()))
     _check_trees(parts)
-    _limit_threads(parts, threads)
     last = _find_last_step(model)
     method = _choose_method(model, last)
     names = find_feature_names(model)
@@ -257,13 +259,6 @@ def _check_trees(parts: Sequence[Any]) -> None:
             read_tree(part, 1).check(part.n_features)
         elif _type_name(part) == _HISTOGRAM_TREE:
             _read_histogram_tree(part, 0).check(widest)
-
-
-def _limit_threads(parts: Sequence[Any], threads: int) -> None:
-    """Keep the estimators on the cores of the plan. This changes no prediction."""
-    for part in parts:
-        if "n_jobs" in getattr(part, "__dict__", ()):
-            part.n_jobs = threads if is_from_library(part, "lightgbm", "xgboost") else None
 
 
 def _ignore_unknown_numbers(parts: Sequence[Any]) -> None:

@@ -11,7 +11,9 @@ import threading
 from collections.abc import Callable, Mapping
 
 from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import core_quota
+from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, TransformLink
@@ -36,6 +38,9 @@ def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: 
     config = arena.config
     table = arena.transforms
     cores = min(len(os.sched_getaffinity(0)), core_quota())
+    # A pool's threads wait for each other, so those that a transform does not size itself avoid the cells' cores.
+    cell_cores = sum(thread_count(device) for device in config.devices)
+    limit_threads(max(1, int((cores - cell_cores) // table.count)))
     try:
         chain = load_chain(config, files, threads=max(1, int(cores // table.count)))
     except EnsembleError as error:
