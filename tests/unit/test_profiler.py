@@ -12,8 +12,11 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.profiling import profiler as module
+from ensemble_runtime.profiling.extent import ProfileExtent
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess
 from ensemble_runtime.profiling.profiler import EXTRA_SAMPLES, SAMPLES, _disjoint_peers, _resample, _take_first_samples
+
+FULL, QUICK = ProfileExtent(), ProfileExtent(is_quick=True)
 
 
 class ScriptedProcess(ProfilingProcess):
@@ -36,11 +39,7 @@ def resampled(first: float, *samples: float) -> list[float]:
 
 
 def test_sizes_after_a_long_batch_are_skipped() -> None:
-    class Loaded(ScriptedProcess):
-        def loaded(self) -> int:
-            return 1
-
-    first = list(_take_first_samples(Loaded(0.3, 0.4, 0.7), BackgroundLoad(None, ()), (1, 2, 4, 8, 16), {}))
+    first = list(_take_first_samples(CostModel(0.1, 0.15), BackgroundLoad(None, ()), (1, 2, 4, 8, 16), {}, FULL))
     assert [record["batchSize"] for record in first] == [1, 2, 4]
 
 
@@ -72,24 +71,54 @@ def test_profile_ends_when_the_cost_per_row_is_flat(
     seconds = {x["batchSize"]: x["seconds"] for x in module._measure_sizes(subject, cores(0), (), sizes, {})}
     assert list(seconds) == expected
     assert find_largest_useful_size(seconds) == expected[-1]
-    assert (sampled == expected) is is_quick
+    assert (sampled == [*expected, expected[-1]]) is is_quick  # only its last sample is confirmed
 
 
-@pytest.mark.parametrize(("is_forest", "sizes", "fused_sizes"), [(True, [1, 16], [1, 16]), (False, [1], [])])
-def test_slow_forest_is_batched_and_fused_before_it_is_tuned(
-    is_forest: bool, sizes: list[int], fused_sizes: list[int]
-) -> None:
-    class Untuned(ScriptedProcess):
-        def loaded(self) -> int:
-            return 1
+class CostModel(ScriptedProcess):
+    """A member with a fixed cost for each call. `delays` are added to its first samples."""
 
-        def sample(self, size: int) -> dict[str, Any]:
-            return super().sample(size) | {"isForest": is_forest}
+    def __init__(self, call_seconds: float, row_seconds: float, delays: tuple[float, ...] = ()) -> None:
+        self._call_seconds = call_seconds
+        self._row_seconds = row_seconds
+        self._delays = iter(delays)
 
-    records = _take_first_samples(Untuned(0.06, 0.07), BackgroundLoad(None, ()), (1, 16), {}, max_seconds=0.05)
-    known = {record["batchSize"]: record for record in records}
+    def loaded(self) -> int:
+        return 1
+
+    def sample(self, size: int) -> dict[str, Any]:
+        seconds = self._call_seconds + size * self._row_seconds + next(self._delays, 0)
+        return {"seconds": seconds, "memoryBytes": 1}
+
+
+@pytest.mark.parametrize(
+    ("member", "extent", "largest"),
+    [
+        pytest.param((0.043, 2e-5), QUICK, 128, id="a stack"),
+        pytest.param((0.1, 0), QUICK, 128, id="only a fixed cost"),
+        pytest.param((0.7, 1e-4), QUICK, 128, id="a long call"),
+        pytest.param((0.7, 1e-4), FULL, 128, id="a long call in a full profile"),
+        pytest.param((0.7, 0.1), FULL, 8, id="a long call with slow rows"),
+        pytest.param((0.005, 0.001), QUICK, 64, id="a spread fixed cost"),
+        pytest.param((0, 0.1), QUICK, 2, id="a network"),
+        pytest.param((0, 0.1), ProfileExtent(is_quick=True, has_large_rows=True), 1, id="large rows"),
+        pytest.param((0, 18), FULL, 1, id="a very slow row"),
+        pytest.param((0.001, 0, (0, 0.1)), QUICK, 128, id="a disturbed sample"),
+    ],
+)
+def test_profile_continues_while_more_rows_cost_little(member: tuple, extent: ProfileExtent, largest: int) -> None:
+    sizes = (1, 2, 4, 8, 16, 32, 64, 128)
+
+    records = list(_take_first_samples(CostModel(*member), BackgroundLoad(None, ()), sizes, {}, extent))
+
+    assert records[-1]["batchSize"] == largest
+
+
+@pytest.mark.parametrize(("is_forest", "fused_sizes"), [(True, [1, 16]), (False, [])])
+def test_slow_forest_is_fused_before_it_is_tuned(is_forest: bool, fused_sizes: list[int]) -> None:
+    known = {size: {"batchSize": size, "seconds": 0.06, "isForest": is_forest} for size in (1, 16)}
+
     fused = module.measure_fusion_cost(None, cores(0), known, is_quick=True)
-    assert list(known) == sizes
+
     assert [record["batchSize"] for record in fused if record["furtherSeconds"] < record["seconds"]] == fused_sizes
 
 

@@ -31,10 +31,12 @@ from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, Profi
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_summing
+from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.profiling.batches import read_sample
+from ensemble_runtime.profiling.extent import ProfileExtent
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.profiling.training_versions import check_training_versions
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
@@ -48,8 +50,8 @@ SAMPLES, EXTRA_SAMPLES = 3, 2
 """The number of samples of each batch size, and the number of extra samples if they vary."""
 MAX_SAMPLE_SPREAD = 1.1
 """Samples vary if the slowest takes more than this multiple of the fastest."""
-QUICK_BATCH_SECONDS = 0.05
-"""A quick profile ends with a batch that takes this long."""
+_MAX_CONFIRMED_SECONDS = 0.25
+"""A shorter sample that would end a quick profile is taken twice, because another program may have delayed it."""
 _QUICK_SIZE_GAIN = 1.02
 _FURTHER_FOREST_SHARE = 0.25
 """The estimated part of its own time that a forest adds to a fused group."""
@@ -238,12 +240,12 @@ def _measure_sizes(
 ) -> Iterator[MemberCost]:
     """Yield two records for each useful size that fits: its first sample, and its final result."""
     seconds = {size: record["seconds"] for size, record in known.items()}
-    limit = QUICK_BATCH_SECONDS if subject.is_quick else math.inf
+    extent = ProfileExtent(subject.is_quick, has_large_rows((*subject.inputs, *subject.outputs)))
     while sizes:
         found: list[MemberCost] = []
         with profiling_processes(subject, device, peer_devices) as (process, peers):
             try:
-                for record in _take_first_samples(process, peers, sizes, seconds, limit):
+                for record in _take_first_samples(process, peers, sizes, seconds, extent):
                     found.append(record)
                     yield record
             except OutOfMemoryError as error:
@@ -281,18 +283,20 @@ def _take_first_samples(
     peers: BackgroundLoad,
     sizes: tuple[int, ...],
     known_seconds: Mapping[int, float],
-    max_seconds: float = math.inf,
+    extent: ProfileExtent,
 ) -> Iterator[MemberCost]:
-    """Yield one sample of each size, up to the largest useful one or to a batch that takes `max_seconds`."""
+    """Yield one sample of each size, until larger batches would gain little."""
     memory_bytes, seconds = process.loaded(), dict(known_seconds)
     for size in sizes:
         peers.run(size, memory_bytes)
         record = cast("MemberCost", {"batchSize": size, **process.sample(size)})
         memory_bytes, seconds[size] = record["memoryBytes"], record["seconds"]
+        can_confirm = extent.is_quick and size != sizes[-1] and seconds[size] < _MAX_CONFIRMED_SECONDS
+        if can_confirm and extent.is_last_size(size, seconds):
+            seconds[size] = min(seconds[size], process.sample(size)["seconds"])
+            record["seconds"] = seconds[size]
         yield record
-        # A forest becomes many times faster with its engines, so its plan needs the larger sizes.
-        is_too_slow = seconds[size] >= max_seconds and not record.get("isForest")
-        if is_too_slow or size >= find_largest_useful_size(seconds):
+        if extent.is_last_size(size, seconds):
             return
 
 
