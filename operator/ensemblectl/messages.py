@@ -45,7 +45,7 @@ def note_if_no_tty(message: str) -> None:
 
 
 def announce(message: str) -> None:
-    """Log the result of a command at once, ahead of the notes that `summarize_messages` holds back."""
+    """Log a command's result or its progress at once, ahead of the notes that `summarize_messages` holds back."""
     logger.info(message, extra={"is_result": True})
 
 

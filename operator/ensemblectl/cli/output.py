@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.errors import DataError
+from ensemblectl.cli.progress_log import ProgressLog
 from ensemblectl.json_text import to_json
 from ensemblectl.messages import logger, note, set_progress_display
 from ensemblectl.reports.terminal import stdout_console
@@ -109,14 +110,16 @@ def _get_stderr_width() -> int:
 
 
 def _open_progress_bar() -> Any:
-    """Return a transient `Progress` bar on stderr; it is disabled if stderr is not a terminal."""
+    """Return a transient `Progress` bar on stderr, or a log of the progress if stderr is not a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
     console = Console(stderr=True)
+    if not console.is_terminal:
+        return ProgressLog()
     detail = TextColumn("{task.fields[detail]}", markup=False)  # file names may contain brackets
     columns = (TextColumn("{task.description}"), BarColumn(), detail, TimeElapsedColumn())
-    return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    return Progress(*columns, console=console, transient=True)
 
 
 def show_messages_on_stderr() -> None:

@@ -58,7 +58,8 @@ def test_json_has_schedule_baselines_and_curve(ensemblectl: Run, model: Path, tm
     html_path = tmp_path / "page.html"
     done = ensemblectl("partition", model, *SIMULATED, "--shape", "x=16,1,8", "-o", "json", "--html", html_path)
     assert done.returncode == 0
-    assert done.stderr == f"measuring operators, then searching for a schedule\nwrote {html_path}\n"
+    messages = [line for line in done.stderr.splitlines() if not line.startswith("partitioning: ")]
+    assert messages == ["measuring operators, then searching for a schedule", f"wrote {html_path}"]
     report = json.loads(done.stdout)
     assert report["simulated"] is True
     assert [device["kind"] for device in report["devices"]] == ["Simulated", "CPU"]
