@@ -47,7 +47,8 @@ class Ensemble:
 
         Args:
             manifest: A YAML file with an InferenceEnsemble.
-            profiles: Files with ModelProfiles. Missing profiles are measured and cached.
+            profiles: Files with ModelProfiles. Without one, and unless `ensemblectl profile` has cached it, a member
+                is measured briefly.
 
         Raises:
             EnsembleError: The manifest, a model or a device is invalid or missing.

@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -55,7 +56,8 @@ from ensemblectl.evaluate.result_kinds import infer_result_kind
 from ensemblectl.evaluate.worst_files import name_worst_files
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.models import dump_config, fetch_digests
-from ensemblectl.local.private_server import OfflineServer, plan_declared_batches, to_offline_manifest
+from ensemblectl.local.offline_plans import PlanManifest, plan_declared_batches, plan_known_job
+from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, warn
 from ensemblectl.predict.run import predict_with_progress
@@ -135,11 +137,11 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         predictions, report = _evaluate_items(manifest, evaluated, options)
     elif isinstance(options.data, Path):
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
-        predictions = _predict_rows(manifest, options.data, options.profiles, held_out)
+        predictions = _predict_rows(manifest, options.data, options.profiles, held_out, cascade)
         report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
     elif options.baseline is not None:
         held_out, baseline = _read_logged_requests(ensemble, evaluated, options.baseline, options)
-        predictions = replace(_predict_with_members(manifest, options.profiles, held_out), baseline=baseline)
+        predictions = replace(_predict_with_members(manifest, options.profiles, held_out, cascade), baseline=baseline)
         report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
     else:
         # Only a cascade needs the members' costs, and profiling them would run the models.
@@ -147,7 +149,7 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
             cascade = None
         predictions, counts = _read_log(ensemble, evaluated, options)
         if cascade is not None:
-            _, plan = plan_declared_batches(to_offline_manifest(manifest, cascade=False), options.profiles)
+            plan = plan_declared_batches(to_offline_manifest(manifest, cascade=False), options.profiles).plan
             predictions = replace(predictions, plan=plan)
         # The log may have been served with other weights than the manifest's.
         reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
@@ -190,12 +192,14 @@ def _parse_metric_option(options: EvaluateOptions) -> str | None:
     return None if options.metric is None else parse_metric(options.metric)
 
 
-def _predict_rows(manifest: Manifest, data: Path, profiles: Sequence[Path], held_out: HeldOutSet) -> _Predictions:
+def _predict_rows(
+    manifest: Manifest, data: Path, profiles: Sequence[Path], held_out: HeldOutSet, cascade: Cascade | None
+) -> _Predictions:
     """Return the outputs that `optimize` has stored, or else serve the ensemble. Given profiles need a plan."""
     stored = None if profiles else recall_outputs(drop_cascade(manifest.ensemble), data, held_out)
     if stored is not None:
         return _Predictions(held_out, stored.outputs, None, stored.seconds)
-    return _predict_with_members(manifest, profiles, held_out)
+    return _predict_with_members(manifest, profiles, held_out, cascade)
 
 
 def _evaluate_items(
@@ -359,9 +363,16 @@ def _has_thresholds(cascade: Cascade | None) -> bool:
     return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
 
 
-def _predict_with_members(manifest: Manifest, profiles: Sequence[Path], held_out: HeldOutSet) -> _Predictions:
+def _predict_with_members(
+    manifest: Manifest, profiles: Sequence[Path], held_out: HeldOutSet, cascade: Cascade | None
+) -> _Predictions:
+    """Serve the ensemble. The thresholds of a `cascade` depend on the members' costs, and so need full profiles."""
     offline = to_offline_manifest(manifest, cascade=False)
-    with closing(OfflineServer(offline, profiles, make_plan=plan_declared_batches)) as server:
+    make_plan: PlanManifest = plan_declared_batches
+    if cascade is None:
+        rows = len(next(iter(held_out.arrays.values())))
+        make_plan = partial(plan_known_job, rows=rows, keeps_sizes=True)
+    with closing(OfflineServer(offline, profiles, make_plan=make_plan)) as server:
         result = predict_with_progress(server.model, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
     if missing := result.parameters.get("members_missing"):
         raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
@@ -369,6 +380,8 @@ def _predict_with_members(manifest: Manifest, profiles: Sequence[Path], held_out
         raise DataError(
             f"data: the shape of output '{held_out.output.name}' differs between rows; evaluate each size separately"
         )
+    if server.is_provisional:
+        note("the members' times are estimates without engines; for exact ones, run `ensemblectl profile` first")
     return _Predictions(held_out, result.outputs, server.plan)
 
 

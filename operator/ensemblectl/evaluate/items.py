@@ -27,7 +27,8 @@ from ensemblectl.client.inference import InferenceResult, RequestSender, split_r
 from ensemblectl.client.results import stack_items
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.labels import MAX_OUTPUT_BYTES, HeldOutSet, to_targets
-from ensemblectl.local.private_server import OfflineServer, plan_few_rows, to_offline_manifest
+from ensemblectl.local.offline_plans import plan_few_items
+from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.messages import note_if_no_tty
 from ensemblectl.predict.run import show_row_progress
 
@@ -50,7 +51,7 @@ def predict_items(
     manifest = to_offline_manifest(manifest, cascade=False)
     members = manifest.ensemble.spec.members
     max_bytes = MAX_OUTPUT_BYTES // len(members)
-    with closing(OfflineServer(manifest, profiles, make_plan=plan_few_rows)) as server:
+    with closing(OfflineServer(manifest, profiles, make_plan=plan_few_items)) as server:
         shapes, outputs = _request_outputs(server.model, held_out, max_bytes)
         plan = server.plan
     combined = dict(outputs)
@@ -59,7 +60,7 @@ def predict_items(
         own = combined
         if len(members) > 1:
             note_if_no_tty(f"predicting with member '{member.name}' alone")
-            with closing(OfflineServer(_keep_member(manifest, member), profiles, make_plan=plan_few_rows)) as server:
+            with closing(OfflineServer(_keep_member(manifest, member), profiles, make_plan=plan_few_items)) as server:
                 _, own = _request_outputs(server.model, held_out, max_bytes)
         outputs |= {f"{name}@{member.name}": values for name, values in own.items()}
     if shapes and held_out.labels is not None:

@@ -34,6 +34,7 @@ from ensemble_runtime.commands.profiling import PairsRequest
 from ensemble_runtime.commands.table import INTERFERENCE, SERVE
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.data.item_sample import read_item_sample
@@ -147,6 +148,7 @@ def prepare_planning(
     to_evaluate: bool = False,
     quick: bool = False,
     data: SampleFile | None = None,
+    has_few_rows: bool = False,
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
@@ -160,6 +162,7 @@ def prepare_planning(
         to_evaluate: See `load_manifest`.
         quick: Use quick profiles for members that have none. They are cached separately.
         data: The rows to profile on. Cached profiles of other rows are replaced.
+        has_few_rows: Do not measure batched transforms. Their profile only sizes the workers, and one suffices.
 
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
@@ -179,7 +182,8 @@ def prepare_planning(
     sample = read_sample(ensemble, data) if data else None
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
-        transforms = _profile_transforms(ensemble, stated, data, refresh=refresh)
+        is_optional = has_few_rows and is_batched(spec.transforms)
+        transforms = _profile_transforms(ensemble, stated, data, refresh=refresh, is_optional=is_optional)
         profile_on = partial(_add_transforms, profile_on, transforms)
     is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
     if spec.objective.goal is Goal.LATENCY and is_open:
@@ -188,11 +192,11 @@ def prepare_planning(
 
 
 def _profile_transforms(
-    ensemble: InferenceEnsemble, stated: ProfileTable, data: SampleFile | None, *, refresh: bool
+    ensemble: InferenceEnsemble, stated: ProfileTable, data: SampleFile | None, *, refresh: bool, is_optional: bool
 ) -> ProfileTable:
     items = None if data is None else read_item_sample(ensemble, data)
     store = _profile_store(ensemble.spec, items)
-    return load_transform_profile(ensemble.spec, stated, store, items, refresh=refresh)
+    return load_transform_profile(ensemble.spec, stated, store, items, refresh=refresh, is_optional=is_optional)
 
 
 def _add_transforms(

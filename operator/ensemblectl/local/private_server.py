@@ -4,41 +4,27 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.manifests.exposure import configure_shard_serving
-from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
-from ensemble_operator.planner import Plan
-from ensemble_runtime.config import DeviceKind, Listen, Member, ModelSource, RuntimeConfig, Serving
+from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.combination import Cascade
 from ensemble_runtime.config.serving import MAX_DURATION_MS
-from ensemble_runtime.config.sizes import count_short_queue_rows, queue_rows, tensor_bytes
+from ensemble_runtime.config.sizes import count_short_queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.verification import VerificationState
-from ensemble_runtime.errors import DataError, EnsembleError
 from ensemblectl.client.server import discover_model
-from ensemblectl.data.sample import SampleFile
-from ensemblectl.host.client import RuntimeCommandError
-from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
-from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
+from ensemblectl.local.offline_plans import PlanManifest, count_long_queue_rows, plan_open_job
+from ensemblectl.local.planning import resolve_digests
 from ensemblectl.local.runtime_log import LogForwarder, filter_log
 from ensemblectl.local.serving import RuntimeProcess, find_free_port, local_runtime_config
 from ensemblectl.manifest_file import read_manifest
 
 _HOST = "127.0.0.1"
 _MIN_MEMBER_TIMEOUT_SECONDS = 60
-_CHEAP_ROWS_PER_SECOND, _LARGE_BATCH = 10_000, 1024
-"""The rate per device from which the large batch size is used."""
-_QUEUE_ROWS, _QUEUE_BYTES = 2**15, 2**25
-"""A longer queue for small rows allows fewer, larger requests."""
-
-PlanManifest = Callable[[Manifest, Sequence[Path]], tuple[PlanningInput, Plan]]
-"""Profiles and plans a manifest, given further files with profiles."""
 
 
 def read_offline_manifest(file: Path, *, cascade: bool = True, explains: bool = False) -> Manifest:
@@ -91,76 +77,9 @@ def _pin(source: ModelSource, digest: str) -> ModelSource:
     return source.model_copy(update={"sha256": source.sha256 or digest})
 
 
-def _prepare_offline(
-    manifest: Manifest, profiles: Sequence[Path], *, quick: bool = False, data: SampleFile | None = None
-) -> PlanningInput:
-    """Profile on the rows of `data` if the members accept them, and otherwise on synthetic ones."""
-    if data is not None:
-        # The caller reports each row that does not fit the inputs, or on which a member fails.
-        with suppress(DataError, RuntimeCommandError):
-            return prepare_planning(manifest, profiles, quick=quick, data=data)
-    return prepare_planning(manifest, profiles, quick=quick)
-
-
-def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
-    """Plan as `up` does, and again with larger batches if the rows are small and cheap.
-
-    Profiles omit the time that the gateway and the combiner spend on each batch, which matters for such rows. The
-    larger size needs to be profiled, so it is not tried if the user has given batch sizes or profiles.
-    """
-    prepared = _prepare_offline(manifest, profiles)
-    if measured := load_measured_plan(prepared):
-        return prepared, measured.plan
-    plan, spec = _solve(prepared), manifest.ensemble.spec
-    is_given = profiles or manifest.profiles or any("batch_sizes" in m.model_fields_set for m in spec.members)
-    is_small = queue_rows(local_runtime_config(prepared, plan, Listen(), is_binary=True)) >= 8 * _LARGE_BATCH
-    if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
-        return prepared, plan
-    members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
-    prepared = _prepare_offline(update_spec(manifest, members=members), profiles)
-    return prepared, _solve(prepared)
-
-
-def plan_declared_batches(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
-    """Plan with the manifest's batch sizes, so that the members' costs are those of serving."""
-    prepared = _prepare_offline(manifest, profiles)
-    measured = load_measured_plan(prepared)
-    return prepared, measured.plan if measured else _solve(prepared)
-
-
-def plan_few_rows(
-    manifest: Manifest, profiles: Sequence[Path], data: SampleFile | None = None
-) -> tuple[PlanningInput, Plan]:
-    """Plan with the quick profiles that `up` uses at its first start."""
-    prepared = _prepare_offline(manifest, profiles, quick=True, data=data)
-    plan = _solve(prepared)
-    is_cheap = plan.rate >= _CHEAP_ROWS_PER_SECOND * len(plan.devices)
-    is_on_cpu = all(device.kind is DeviceKind.CPU for device in plan.devices)
-    is_partitioned = any(member.partition for member in manifest.ensemble.spec.members)
-    if is_cheap and is_on_cpu and not is_partitioned and len(plan.devices) > 1:
-        # Each further device would take longer to load and autotune its members than one needs for all rows.
-        on_one_device = replace(prepared, devices=tuple(plan.devices[:1]))
-        with suppress(EnsembleError):  # the members may not fit on it
-            return on_one_device, _solve(on_one_device)
-    return prepared, plan
-
-
-def _solve(prepared: PlanningInput) -> Plan:
-    spec = prepared.ensemble.spec
-    problem = replace(prepared.problem, is_offline=True)
-    if problem.queue is not None and spec.serving.queue_rows is None:
-        rows = max(problem.queue.rows, _count_long_queue_rows(estimate_tensor_bytes(spec)))
-        problem = replace(problem, queue=replace(problem.queue, rows=rows))
-    return find_best_plans(problem)[0]
-
-
-def _count_long_queue_rows(row_bytes: int) -> int:
-    return min(_QUEUE_ROWS, _QUEUE_BYTES // row_bytes)
-
-
 def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
     """Close all other ports, and lift the limits that protect the latency of online clients."""
-    serving, long_queue = config.serving, _count_long_queue_rows(tensor_bytes(config))
+    serving, long_queue = config.serving, count_long_queue_rows(tensor_bytes(config))
     changes = {
         "timeout_ms": max(serving.timeout_ms, MAX_DURATION_MS),
         "member_timeout_ms": 1000 * max(serving.patience, _MIN_MEMBER_TIMEOUT_SECONDS),
@@ -191,6 +110,7 @@ class OfflineServer:
     Attributes:
         spec: The ensemble.
         plan: The plan that is served.
+        is_provisional: Whether the plan's times are estimates from quick profiles.
         model: The address and metadata for the client.
         request_rows: The size of a request, such that several fit the queue.
     """
@@ -201,17 +121,19 @@ class OfflineServer:
         profiles: Sequence[Path],
         meanwhile: Callable[[], object] = lambda: None,
         *,
-        make_plan: PlanManifest = _plan_offline,
+        make_plan: PlanManifest = plan_open_job,
     ) -> None:
         """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
-        prepared, self.plan = make_plan(manifest, profiles)
+        planned = make_plan(manifest, profiles)
+        prepared, self.plan = planned.prepared, planned.plan
+        self.is_provisional = prepared.is_provisional
         self.spec = prepared.ensemble.spec
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
         listen = Listen(host=_HOST, port=find_free_port(_HOST))
         config = local_runtime_config(prepared, self.plan, listen, is_binary=True)
         log = LogForwarder(filter_log)
         try:
-            runtime = RuntimeProcess(_configure_offline_serving(config), log=log.descriptor)
+            runtime = RuntimeProcess(_configure_offline_serving(config), log=log.descriptor, tuning=planned.tuning)
         except BaseException:
             log.close()
             raise

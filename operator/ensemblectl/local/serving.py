@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,7 +19,7 @@ from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.errors import EnsembleError, PortTakenError
 from ensemble_runtime.util.formatting import format_number
@@ -43,6 +44,15 @@ _MAX_TRIAL_ROWS = 256
 _TRIAL_CONNECTIONS = (4, 64)
 
 
+class Tuning(Enum):
+    """The time at which a runtime autotunes its members on CPUs. Until then, their reference models serve."""
+
+    BEFORE_SERVING = None
+    WHILE_SERVING = "1"
+    ON_DEMAND = TUNE_ON_DEMAND
+    """Only after the members have computed for some seconds."""
+
+
 class RuntimeProcess:
     """Context manager that runs `ensemble-runtime serve`.
 
@@ -57,14 +67,13 @@ class RuntimeProcess:
         log: int = 2,
         log_level: str = "WARNING",
         updates: Path | None = None,
-        postpones_tuning: bool = False,
+        tuning: Tuning = Tuning.BEFORE_SERVING,
     ) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
         Args:
             log: The file descriptor for the runtime's output. In a notebook, `sys.stderr` may have none.
             updates: The file that will hold an `Update`.
-            postpones_tuning: Start on the reference models, and switch engines while serving.
         """
         self._config = config
         host = config.listen.host
@@ -73,8 +82,8 @@ class RuntimeProcess:
 
         arguments = [] if updates is None else ["--updates", str(updates)]
         variables = {REPORTED_VARIABLE: "1"}
-        if postpones_tuning:
-            variables[PROVISIONAL_VARIABLE] = "1"
+        if tuning.value is not None:
+            variables[PROVISIONAL_VARIABLE] = tuning.value
         stop_seconds = config.serving.drain_ms / 1000 + _GRACE_SECONDS
         subcommand = start_subcommand(
             SERVE,

@@ -24,7 +24,13 @@ from ensemblectl.messages import progress
 
 
 def load_transform_profile(
-    spec: EnsembleSpec, stated: ProfileTable, store: ProfileStore, sample: Sample | None, *, refresh: bool
+    spec: EnsembleSpec,
+    stated: ProfileTable,
+    store: ProfileStore,
+    sample: Sample | None,
+    *,
+    refresh: bool,
+    is_optional: bool = False,
 ) -> ProfileTable:
     """Return a table with the profile of an ensemble's transforms: a stated or cached one, or a new measurement.
 
@@ -32,6 +38,7 @@ def load_transform_profile(
         stated: The profiles in the manifest and in the user's files.
         sample: The items to profile on, for which `store` was opened.
         refresh: Ignore a cached profile.
+        is_optional: Return an empty table instead of measuring.
 
     Raises:
         RuntimeCommandError: A transform cannot be loaded, or rejects an item of the sample.
@@ -40,6 +47,8 @@ def load_transform_profile(
     profile = find_transform_profile(spec, stated)
     if profile is None and not refresh:
         profile = find_transform_profile(spec, store.load([key]))
+    if profile is None and is_optional:
+        return ProfileTable()
     if profile is None:
         profile = _measure_transforms(spec, sample)
         store.discard(key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from contextlib import closing
@@ -27,15 +28,18 @@ from ensemblectl.data.ids import IdSchema, resolve_id_schema
 from ensemblectl.data.inputs import FILE_IDS_MESSAGE
 from ensemblectl.data.items import has_path_column, list_items
 from ensemblectl.local.measured_plans import stable_hash
+from ensemblectl.local.offline_plans import plan_known_job
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 from ensemblectl.local.serving import raise_on_sigterm
 from ensemblectl.manifest_file import read_manifest
-from ensemblectl.messages import note, note_if_no_tty, progress, warn
+from ensemblectl.messages import note, progress, warn
 from ensemblectl.score.dataset import Dataset, list_dataset, split_items, split_path_tables
 from ensemblectl.score.parts import PartStore, Shard
 from ensemblectl.score.pipeline import Pipeline, ScoreOptions
 
-_LOG_SECONDS = 30
+_VALUE_BYTES, _MIN_ROW_BYTES = 4, 64
+"""The assumed sizes in a text file."""
+_ROWS_PER_EXPLANATION = 1000
 
 
 def score_dataset(
@@ -62,9 +66,14 @@ def score_dataset(
     first_error = ""
     try:
         if store.pending:
-            with raise_on_sigterm(), closing(OfflineServer(manifest, profiles, _warm_up_arrow)) as server:
+            weight = sum(unit.weight for unit in store.pending)
+            make_plan = partial(plan_known_job, rows=_estimate_rows(manifest.ensemble.spec, dataset, weight, options))
+            with (
+                raise_on_sigterm(),
+                closing(OfflineServer(manifest, profiles, _warm_up_arrow, make_plan=make_plan)) as server,
+            ):
                 pipeline = Pipeline(server, dataset, store, options, ids)
-                statistics |= _run(pipeline, sum(unit.weight for unit in store.pending))
+                statistics |= _run(pipeline, weight)
                 statistics["plannedRowsPerSecond"] = server.plan.throughput
                 first_error = pipeline.first_error
         return _finish_run(store, options, first_error, is_shard=shard is not None) | statistics
@@ -72,6 +81,15 @@ def score_dataset(
         if shard is None:
             store.abandon()
         raise
+
+
+def _estimate_rows(spec: EnsembleSpec, dataset: Dataset, weight: int, options: ScoreOptions) -> int:
+    """Return about how many rows the members compute for units of this weight. A text file has only a size."""
+    rows = weight
+    if dataset.rows is None:
+        values = sum(abs(math.prod(tensor.shape)) for tensor in spec.request_signature.inputs)
+        rows = weight // max(_MIN_ROW_BYTES, values * _VALUE_BYTES)
+    return rows if options.explain is None else rows * _ROWS_PER_EXPLANATION
 
 
 def _list_rows(file: Path, data: Sequence[str], out: str, options: ScoreOptions) -> Dataset:
@@ -154,20 +172,16 @@ def _warm_up_arrow() -> None:
 
 
 def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
-    """Run the pipeline with a progress bar, or with a log line now and then, and return its statistics."""
-    started = logged = time.monotonic()
+    """Run the pipeline with a progress bar, and return its statistics."""
+    started = time.monotonic()
     with progress() as bar:
         task = bar.add_task("scoring", total=total, detail="")
 
         def report(done: float) -> None:
-            nonlocal logged
-            seconds = (now := time.monotonic()) - started
+            seconds = time.monotonic() - started
             detail = f"{pipeline.rows:,} rows, {format_number(pipeline.rows / seconds)} rows/s"
             detail += f", {timedelta(seconds=round(seconds * (total - done) / done))} remaining" if done else ""
             bar.update(task, completed=done, detail=detail)
-            if now - logged >= _LOG_SECONDS:
-                note_if_no_tty(f"scoring: {detail}")
-                logged = now
 
         pipeline.run(report, lambda name, fraction: bar.update(task, detail=f"{name}: {fraction:.0%}"))
     if pipeline.nan_rows:

@@ -20,6 +20,7 @@ from ensemblectl.local.runtime_log import LogForwarder, filter_startup_log
 from ensemblectl.local.serving import (
     RuntimeProcess,
     Terminated,
+    Tuning,
     local_runtime_config,
     raise_on_sigterm,
     require_free_port,
@@ -88,8 +89,9 @@ def serve_manifest(
             forwarder = LogForwarder(partial(filter_startup_log, is_ready=is_ready))
             log = cleanup.enter_context(closing(forwarder)).descriptor
         level = "INFO" if verbose else "WARNING"
+        tuning = Tuning.WHILE_SERVING if quick else Tuning.BEFORE_SERVING
         runtime = cleanup.enter_context(
-            RuntimeProcess(deployment.config, log=log, log_level=level, updates=updates, postpones_tuning=quick)
+            RuntimeProcess(deployment.config, log=log, log_level=level, updates=updates, tuning=tuning)
         )
         runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
         timer.end(Stage.LOADING)

@@ -23,7 +23,8 @@ from ensemblectl.data.sample import SampleFile
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.host.preloading import find_libraries
-from ensemblectl.local.private_server import OfflineServer, plan_few_rows, to_offline_manifest
+from ensemblectl.local.offline_plans import plan_few_rows
+from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.messages import progress
 from ensemblectl.predict.run import predict_with_progress
 from ensemblectl.verify.commands import VERIFY, DataFile, LibraryCheckRequest, MemberCheck, PhotoFiles

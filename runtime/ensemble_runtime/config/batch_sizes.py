@@ -9,6 +9,8 @@ from ensemble_runtime.config.runtime_config import LONG_BATCH_SECONDS
 
 PROVISIONAL_VARIABLE = "ENSEMBLES_PROVISIONAL"
 """Set for a server that may start on its reference models, and autotune them while it serves."""
+TUNE_ON_DEMAND = "on-demand"
+"""The value of that variable for a server that autotunes only once its members have been busy for some seconds."""
 
 _MIN_FLAT_SECONDS = 0.02
 """Shorter batches still gain from a larger size, which spreads the cost of queues and wake-ups."""

@@ -17,7 +17,7 @@ from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.autotune import Choice, is_beside_serving
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate
-from ensemble_runtime.engines.tuning_cache import TuningCache
+from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.storage.artifacts import ArtifactCache
 
 logger = logging.getLogger(__name__)
@@ -43,8 +43,8 @@ class StoredDecision:
         self._member = member
         self._device = device
         is_pinned = any(member.is_engine_pinned(candidate.name) for candidate in candidates)
-        is_open = bool(candidates) and not is_pinned
-        self._persists = device.kind is DeviceKind.CPU and file_bytes >= min_bytes and is_open
+        self._is_open = device.kind is DeviceKind.CPU and bool(candidates) and not is_pinned
+        self._persists = self._is_open and file_bytes >= min_bytes
         # Engines skip a model if memory is short, so such a decision does not apply to a process with more memory.
         has_ample_memory = available_memory() >= _AMPLE_MEMORY_FACTOR * file_bytes
         self._name = repr(("decision", [candidate.name for candidate in candidates], has_ample_memory))
@@ -64,13 +64,19 @@ class StoredDecision:
             else:
                 self.engines, self.scales = json.loads(bytes(stored))
 
-    def try_postponing(self, subject: str, cache: TuningCache) -> bool:
+    def try_postponing(self, subject: str, cache: TuningCache, *, rebuilds_slowly: bool = False) -> bool:
         """Leave autotuning for later if it would delay the start, and return whether the reference is to serve.
 
         A reduced precision is never postponed, because its results differ from the reference's by more than rounding.
+
+        Args:
+            rebuilds_slowly: Even a stored decision delays the start, because its engines are not stored compiled.
         """
-        is_expensive = self._persists and self.engines is None
-        if not (cache.may_postpone and is_expensive and self._member.precision.full):
+        can_postpone = cache.may_postpone and self._is_open and self._member.precision.full
+        if not can_postpone or self.engines == REFERENCE:
+            return False
+        is_expensive = self._persists and (self.engines is None or rebuilds_slowly)
+        if not is_expensive and not cache.postpones_all:
             return False
         cache.mark_postponed()
         logger.info("%s: autotuning is postponed", subject)

@@ -53,6 +53,8 @@ class TuningCache:
         """Whether this process has finished loading, so that its batches hold real requests."""
         self.may_postpone = False
         """Whether this process may load the reference model alone, if autotuning would delay it."""
+        self.postpones_all = False
+        """Whether that also applies to small models and to stored decisions, whose engines take less time."""
 
     def __getitem__(self, key: str) -> str | int | None:
         """Return the cached value, or None."""

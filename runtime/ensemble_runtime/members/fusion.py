@@ -133,7 +133,7 @@ def _autotune_tabular_group(group: FusionGroup, batch_size: int, cache: TuningCa
     subject = f"fusion group of '{group.members[0].name}'"
     benchmark = GroupBenchmark(replace(group, models=list(map(unwrap_engine, group.models))), reference, batch_size)
     stored = _read_decision(group, benchmark.sizes, MIN_CACHED_BYTES)
-    if stored.try_postponing(subject, cache):
+    if stored.try_postponing(subject, cache, rebuilds_slowly=True):
         return reference
     choices = autotune(
         subject,

@@ -291,7 +291,7 @@ def profiling_processes(
 def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int, store: TextStore) -> None:
     """Load the member, then run commands: a batch size, whether to time it or to keep running it, and the turns."""
     name, cache = subject.member.name, TuningCache(store)
-    cache.may_postpone = subject.is_quick
+    cache.may_postpone = cache.postpones_all = subject.is_quick
     import_libraries(subject.member)
     on_gpu = device.kind is DeviceKind.GPU
     meter = GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
@@ -313,6 +313,8 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
     if _can_time_first_call(subject, path, device):
         rows.skip_warm_up(1)  # the server checks the outputs
+        if subject.is_quick:
+            rows.skip_warm_up(2)  # most such profiles end with this size
     if copies == 1:
         costs = _batch_timer(subject, device, rows, cache)
     else:

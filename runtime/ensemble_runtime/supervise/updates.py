@@ -26,6 +26,7 @@ from pathlib import Path
 
 from ensemble_runtime.compare.samples import MAX_BYTES, read_samples
 from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import (
@@ -41,6 +42,7 @@ from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError, StartupError
 from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.codes import BUSY_NANOSECONDS
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.versions import NEEDS_RESTART, LiveVersion, Versions
 from ensemble_runtime.storage.cache import (
@@ -68,6 +70,8 @@ _LOAD_FACTOR = 2
 """Loading a model needs about this multiple of its file's size."""
 _TUNING_DELAY_SECONDS = 1.0
 """Clients that have waited for the start are served before autotuning takes half of their cores."""
+_ON_DEMAND_BUSY_SECONDS = 5.0
+"""Autotuning takes about this long or longer, so a job that has computed for less cannot have repaid it."""
 
 
 def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
@@ -308,9 +312,15 @@ class Updater:
 
     def _create_tuning_attempt(self) -> _Attempt | None:
         members = self._list_untuned()
-        if not members or time.monotonic() < self._tuning_due:
+        if not members or not self._is_tuning_due():
             return None
         return _Attempt(None, self.config, members)
+
+    def _is_tuning_due(self) -> bool:
+        if os.environ.get(PROVISIONAL_VARIABLE) != TUNE_ON_DEMAND:
+            return time.monotonic() >= self._tuning_due
+        busy_seconds = int(self._arena.counters[:, BUSY_NANOSECONDS].sum()) / 1e9
+        return busy_seconds >= _ON_DEMAND_BUSY_SECONDS * len(self.config.devices)
 
     def _fail(self, attempt: _Attempt, error: EnsembleError) -> None:
         if attempt.version is None:

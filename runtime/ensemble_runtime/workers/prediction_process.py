@@ -15,7 +15,7 @@ from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.config.updates import list_postponable_members
@@ -364,6 +364,7 @@ def _allow_postponing(arena: Arena, version: LiveVersion, cell: int) -> None:
         cache = arena.tuning_caches[each]
         is_announced = bool(arena.starting[0]) or cache.is_postponed()  # the supervisor reads the marks only once
         cache.may_postpone = is_announced and arena.config.cells[each].member in postponable
+        cache.postpones_all = os.environ[PROVISIONAL_VARIABLE] == TUNE_ON_DEMAND
 
 
 def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:

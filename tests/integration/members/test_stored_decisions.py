@@ -65,7 +65,10 @@ def test_trees_keep_their_engine_for_each_batch_size(tmp_path, core, spec, monke
     monkeypatch.setattr(autotune._Tournament, "run", None)
     monkeypatch.setattr(onnx_trees, "convert_to_onnx", None)
     monkeypatch.setattr(backend, "_try_in_child", None)
-    second = create_cache(may_postpone=True)
+    restarted = create_cache(may_postpone=True)
+    load("restarted.txt", restarted)
+    assert restarted.is_postponed()  # building the stored engines would delay the first response too
+    second = create_cache()
     model = load("second.txt", second)
     assert second["engine"] == first["engine"]
     for count in (1, 600):

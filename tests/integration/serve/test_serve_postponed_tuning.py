@@ -17,7 +17,7 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE
 from support import faulty_engines
@@ -127,6 +127,23 @@ def test_engines_switch_without_a_failed_request_and_a_restart_tunes_nothing(ser
     assert "the tuning cache selected" in log
     assert "postponed" not in log
     assert "member 'a': autotuning" not in log
+
+
+def test_tuning_on_demand_begins_only_when_the_members_have_been_busy(serve, config, fault, monkeypatch):
+    fault.unlink()
+    monkeypatch.setenv(PROVISIONAL_VARIABLE, TUNE_ON_DEMAND)
+    server = serve(config)
+    rows = np.ones((256, 512), np.float32)
+
+    def is_tuned_after_a_request() -> bool:
+        server.infer(rows)
+        return not is_tuning(server)
+
+    server.until(is_tuned_after_a_request)
+
+    cells = read_statistics(server)["cells"]
+    assert [cell["engines"] for cell in cells] == [[ENGINE], [ENGINE]]
+    assert sum(cell["compute_infer"]["ns"] for cell in cells) >= 5e9
 
 
 def test_new_replica_reuses_only_the_decisions_that_are_valid_for_it(serve, config, fault, tmp_path, monkeypatch):

@@ -20,7 +20,8 @@ from ensemble_runtime.profiling.builtin_ensemble import write_ensemble
 from ensemblectl.client.load_generator import Load
 from ensemblectl.client.server import get_json
 from ensemblectl.doctor import serving
-from ensemblectl.local.private_server import OfflineServer, plan_declared_batches, read_offline_manifest
+from ensemblectl.local.offline_plans import plan_declared_batches
+from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 from support.gpu import real_provider, stub_libraries
 
 pytestmark = pytest.mark.lengthy

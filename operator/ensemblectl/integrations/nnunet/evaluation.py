@@ -33,7 +33,8 @@ from ensemblectl.integrations.nnunet.masks import (
     write_masks,
 )
 from ensemblectl.integrations.nnunet.report import MaskEvaluationReport, VariantScores, find_lowest_dice
-from ensemblectl.local.private_server import OfflineServer, plan_few_rows, to_offline_manifest
+from ensemblectl.local.offline_plans import plan_few_rows
+from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.manifest_editor import set_transform, to_flow_yaml
 from ensemblectl.manifest_file import edit_manifest
 from ensemblectl.messages import note, note_if_no_tty

@@ -181,7 +181,7 @@ def tune_trees(target: ModelTarget, candidates: Sequence[Candidate[Model]], cach
     stored = StoredDecision(
         target.artifacts, target.member, target.device, candidates, target.file_bytes, min_bytes=MIN_CACHED_BYTES
     )
-    if stored.try_postponing(subject, cache):
+    if stored.try_postponing(subject, cache, rebuilds_slowly=True):
         return reference
     benchmark = ThresholdBenchmark(target)
     choices = autotune(
