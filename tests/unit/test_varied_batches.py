@@ -18,6 +18,7 @@ from ensemble_runtime.profiling import batches
 from ensemblectl.data.sample import SampleFile, read_sample
 from ensemblectl.local.profile_store import ProfileStore
 
+HEADER = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "e"}}
 NUMBERS = {"datatype": "FP32", "shape": [2]}
 TEXT = {"datatype": "BYTES", "shape": [1], "maxBytes": 200}
 VARIABLE = {"datatype": "FP32", "shape": [-1], "maxLength": 8}
@@ -41,8 +42,7 @@ def make_batches(tensor: dict[str, Any], data: Path | None = None) -> tuple[batc
         "outputs": [{"name": "y", "datatype": "FP32", "shape": [1]}],
         "combination": {"predictions": "Values"},
     }
-    header = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "e"}}
-    ensemble, model = InferenceEnsemble.model_validate(header | {"spec": spec}), Recorder()
+    ensemble, model = InferenceEnsemble.model_validate(HEADER | {"spec": spec}), Recorder()
     rows: batches.Sample = ()
     if data is not None:
         data.with_name("sample.npz").write_bytes(read_sample(ensemble, SampleFile(data)).content)
@@ -81,6 +81,33 @@ def test_sample_is_drawn_from_the_whole_file(tmp_path: Path) -> None:
     rows = np.concatenate(run(*make_batches(NUMBERS, tmp_path / "x.npy"), 16, 20))
     assert (rows[:, 1] == rows[:, 0] + 1).all()
     assert len(np.unique(rows[:, 0])) == 320 and rows.min() < 1000 and rows.max() > 19_000
+
+
+def test_stack_gets_the_rows_of_the_file_and_synthetic_stacked_inputs(tmp_path: Path) -> None:
+    model = {"uri": "file:///m.onnx", "format": "ONNX"}
+    spec = {
+        "members": [{"name": f"m{level}", "model": model, "level": level} for level in (1, 2, 3)],
+        "inputs": [
+            {"name": "x", **NUMBERS},
+            {"name": "level1", "datatype": "FP64", "shape": [1], "stack": {"groups": [["m1"]]}},
+            {"name": "level2", "datatype": "FP32", "shape": [2], "stack": {"groups": [["m1"], ["m2"]]}},
+        ],
+        "outputs": [{"name": "y", "datatype": "FP32", "shape": [1]}],
+        "combination": {"predictions": "Values"},
+    }
+    ensemble = InferenceEnsemble.model_validate(HEADER | {"spec": spec})
+    rows = np.arange(20, dtype=np.float32).reshape(10, 2)
+    np.save(tmp_path / "x.npy", rows)
+
+    sample = read_sample(ensemble, SampleFile(tmp_path / "x.npy"))
+
+    (tmp_path / "sample.npz").write_bytes(sample.content)
+    ((x, level1, level2),) = batches.read_sample(tmp_path / "sample.npz", 3)
+    assert sorted(x.tolist()) == rows.tolist()
+    assert (level1.shape, level1.dtype) == ((10, 1), np.float64)
+    assert (level2.shape, level2.dtype) == ((10, 2), np.float32)
+    assert len(np.unique(level1)) == 10
+    assert read_sample(ensemble, SampleFile(tmp_path / "x.npy")).digest == sample.digest
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.stacking import request_inputs
 from ensemble_runtime.errors import DataError
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.item_rows import split_items
@@ -46,10 +49,13 @@ def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
     The cost of a row depends on its length. Rows are therefore ordered so that any few consecutive ones cover the range
     of lengths, which makes a short measurement representative.
 
+    No data file holds the inputs that a stack computes from its lower levels, so those get synthetic values.
+
     Raises:
         DataError: The data is unreadable, or does not match the inputs.
     """
-    inputs, arrays = ensemble.spec.inputs, read_held_out(ensemble, file.path, None, file.options).arrays
+    inputs = request_inputs(ensemble.spec.inputs)
+    arrays = read_held_out(ensemble, file.path, None, file.options).arrays
     if ensemble.spec.transforms:
         arrays = split_items(ensemble.spec, arrays, max_bytes=_MAX_BYTES).inputs
     total = len(arrays[inputs[0].name])
@@ -58,6 +64,7 @@ def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
         [_encode_row(spec, arrays[spec.name][index], index) for spec in inputs]
         for index in np.sort(np.random.default_rng(0).choice(total, count, replace=False))
     ]
+    _append_stacked_inputs(rows, ensemble.spec.inputs[len(inputs) :])
     rows.sort(key=lambda row: sum(int(np.char.str_len(x).sum()) for x in row if x.dtype.kind == "S"))
     groups = defaultdict(list)
     for rank in np.argsort(np.argsort((0.5 + np.arange(count) * _GOLDEN_RATIO) % 1)):
@@ -68,6 +75,15 @@ def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
         digest.update(repr(array.shape).encode() + array.tobytes())
     np.savez(content, *stacked)
     return Sample(digest.hexdigest(), content.getvalue())
+
+
+def _append_stacked_inputs(rows: list[list[NDArray[Any]]], stacked_inputs: Sequence[TensorSpec]) -> None:
+    """Append a synthetic value of each input to each row."""
+    random = np.random.default_rng(0)  # the same file must give the same digest, which finds its cached profiles
+    for spec in stacked_inputs:
+        values = random_rows(spec, len(rows), spec.max_length, random)
+        for row, value in zip(rows, values, strict=True):
+            row.append(value)
 
 
 def _encode_row(spec: TensorSpec, row: Any, index: int) -> NDArray[Any]:

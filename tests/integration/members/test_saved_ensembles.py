@@ -226,6 +226,27 @@ def test_stacking_classifier_is_served_as_two_levels(target, passthrough):
     assert not list(get_default_root().rglob("*.json")), "a member was profiled"
 
 
+@pytest.mark.parametrize(
+    ("stack", "target"),
+    [
+        (ensemble.StackingRegressor(make_regressors(), cv=2), SCORE),
+        (ensemble.StackingClassifier(make_classifiers()[-1:], passthrough=True, cv=2), TARGETS["three"]),
+    ],
+    ids=["regressor", "classifier with passthrough"],
+)
+def test_init_verifies_a_stack_on_the_rows_of_a_file(stack, target):
+    """`init` also profiles on those rows, which lack the input of the final estimator."""
+    joblib.dump(stack.fit(TABLE, target), "stack.joblib")
+    TABLE.to_csv("rows.csv", index=False)
+    arguments = ["init", "stack.joblib", "--allow-pickle", "--data", "rows.csv"]
+
+    result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+
+    assert result.exit_code == 0, result.output
+    count = len(stack.estimators_) + 1
+    assert f"{count} of {count} members match" in result.stderr
+
+
 @pytest.mark.slow
 def test_stacking_regressor_is_served_with_a_link():
     stack = ensemble.StackingRegressor(make_regressors(), passthrough=True, cv=2).fit(TABLE, SCORE)
