@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
+from itertools import product
 from random import Random
 from typing import Any
 
 import numpy as np
 import orjson
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype
@@ -61,6 +63,7 @@ ARRAYS = st.recursive(
 
 
 @given(ARRAYS, st.sampled_from([Datatype.FP32, Datatype.UINT8]), st.integers(-1, 1))
+@example([[None], [0, 0], []], Datatype.FP32, 0)
 def test_arrays_are_validated_like_small_ones(data: Any, datatype: Datatype, off: int) -> None:
     flat = np.ravel(np.array(data, object)).tolist() if data else []
     count = max(1, len(flat) + off)
@@ -74,6 +77,51 @@ def test_arrays_are_validated_like_small_ones(data: Any, datatype: Datatype, off
             decode_tensor(document["data"], datatype, count)
     else:
         np.testing.assert_array_equal(decode_tensor(document["data"], datatype, count), expected, strict=True)
+
+
+@pytest.mark.parametrize(
+    ("array", "count"),
+    [
+        (b"[[null], [0, 0], []]", 3),
+        (b"[[], [1], [2, 3]]", 3),
+        (b"[[1], [], [2], [3]]", 3),
+        (b"[1, 2, ]", 2),
+        (b"[ , 1, 2]", 2),
+        (b"[1, , 2]", 2),
+        (b"[[1], [] 2]", 2),
+        (b"[[1], 2 []]", 2),
+        (b"[1 [, 2], [3, 4]]", 4),
+        (b"[[1, ] 2, [3, 4]]", 4),
+    ],
+)
+def test_missing_or_misplaced_element_is_rejected_wherever_the_array_is_cut(
+    array: bytes, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for chunk_bytes in range(1, len(array) + 1):
+        monkeypatch.setattr(json_tensors, "CHUNK_BYTES", chunk_bytes)
+        with pytest.raises(ValueError, match="expected"):
+            decode_tensor(json_tensors.DeferredArray(memoryview(array)), Datatype.FP32, count)
+
+
+def decode_or_reject(text: bytes, count: int, *, is_deferred: bool) -> list[int] | None:
+    """Return the elements of an array, or None if it is rejected."""
+    try:
+        array = json_tensors.DeferredArray(memoryview(text)) if is_deferred else orjson.loads(text)
+        return decode_tensor(array, Datatype.INT32, count).tolist()
+    except ValueError:
+        return None
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 100])
+def test_every_short_text_is_validated_like_a_small_array(chunk_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike the arrays that `json` writes, most of these texts have syntax errors."""
+    monkeypatch.setattr(json_tensors, "CHUNK_BYTES", chunk_bytes)
+    for length in range(7):
+        for characters in product(b"[],1", repeat=length):
+            text = b"[%b]" % bytes(characters)
+            count = max(1, len(re.findall(b"1+", text)))
+            expected = decode_or_reject(text, count, is_deferred=False)
+            assert decode_or_reject(text, count, is_deferred=True) == expected, text
 
 
 def test_rectangular_arrays_of_any_depth_are_accepted() -> None:

@@ -87,11 +87,7 @@ class DeferredArray:
         """
         numbers, filled, nesting = np.empty(count, dtype), 0, _NestingValidator()
         for chunk in _split_at_commas(self._text):
-            try:
-                # Python's `json` writes NaN. The chunk has no strings that the replacement could alter.
-                values = _loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
-            except orjson.JSONDecodeError:
-                raise ValueError("expected an array of elements, flat or nested") from None
+            values = _load_chunk(chunk, is_whole_array=len(chunk) == len(self._text))
             if filled + len(values) > count:
                 raise ValueError(f"expected {count} elements for the shape, got more")
             if values:
@@ -102,6 +98,45 @@ class DeferredArray:
             raise ValueError(f"expected {count} elements for the shape, got {filled}")
         nesting.end(count)
         return numbers
+
+
+def _load_chunk(chunk: bytes, *, is_whole_array: bool) -> list[Any]:
+    """Parse the elements of a chunk, and ensure that there is one between any two commas, inside its brackets.
+
+    `_NestingValidator` relies on that, because it sees no elements.
+
+    Raises:
+        ValueError: An element is invalid, missing or misplaced.
+    """
+    expected = "expected an array of elements, flat or nested"
+    try:
+        # Python's `json` writes NaN. The chunk has no strings that the replacement could alter.
+        values: list[Any] = _loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
+    except orjson.JSONDecodeError:
+        raise ValueError(expected) from None
+    # Alone, a blank chunk parses as an empty array. Beside a comma, it is an empty inner array or a syntax error.
+    if not values and not is_whole_array:
+        raise ValueError(expected)
+    if _has_element_outside_brackets(chunk):
+        raise ValueError(expected)
+    return values
+
+
+def _has_element_outside_brackets(chunk: bytes) -> bool:
+    """Return whether no comma separates an element from a `[` after it, or from a `]` before it."""
+    separators = (b"", b",")
+    # `find` skips over the elements several times as fast as `split` or a regular expression.
+    start = 0
+    while (opening := chunk.find(b"[", start)) >= 0:
+        if chunk[start:opening].rstrip()[-1:] not in separators:
+            return True
+        start = opening + 1
+    end = len(chunk)
+    while (closing := chunk.rfind(b"]", 0, end)) >= 0:
+        if chunk[closing + 1 : end].lstrip()[:1] not in separators:
+            return True
+        end = closing
+    return False
 
 
 class _NestingValidator:
