@@ -178,7 +178,7 @@ def _message(line: str) -> str:
 
 def export_commit(commit: str, folder: Path) -> Path:
     """Export the source of another commit, with the metadata that holds its entry points."""
-    command = ["git", "-C", _ROOT, "archive", commit, "runtime", "operator", "pyproject.toml"]
+    command = ["git", "-C", str(_ROOT), "archive", commit, "runtime", "operator", "pyproject.toml"]
     done = subprocess.run(command, capture_output=True)
     if done.returncode:
         raise RuntimeError(done.stderr.decode().strip())

@@ -70,7 +70,7 @@ class LibraryEnsemble:
         return np.asarray(np.mean(outputs, axis=0), np.float64)
 
     def _build_frame(self, records: Sequence[Record]) -> pd.DataFrame:
-        columns = {}
+        columns: dict[str, Any] = {}
         if self._number_names:
             get_numbers = itemgetter(*self._number_names)
             numbers = np.array([get_numbers(record) for record in records], np.float64)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import orjson
-from mosec import Server, Worker
+from mosec import Server, Worker  # type: ignore[import-not-found]  # installed only while a benchmark runs
 from sklearn.base import BaseEstimator
 
 from benchmarks.workloads.breadth_models import LibraryEnsemble
@@ -26,7 +26,7 @@ class _JobLimiter(pickle.Pickler):
             obj.n_jobs = 1
 
 
-class Mean(Worker):
+class Mean(Worker):  # type: ignore[misc]
     """All members in one process, with one thread."""
 
     def __init__(self) -> None:
