@@ -14,6 +14,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from support.fixed_profiles import OPENVINO
+from support.fixed_timings import add_fixed_timings
 from support.main_job import read_cells, run, serve
 from support.messy_blend import MODEL_FILES, write_blend
 from support.wheels import install_wheel
@@ -88,12 +90,14 @@ def test_published_classifier_on_long_texts(ensemblectl: Path, name: str, has_pa
 
 
 @pytest.mark.hub
-def test_published_resnets_on_photos_with_autotuned_engines(ensemblectl: Path) -> None:
+def test_published_resnets_on_photos_with_autotuned_engines(ensemblectl: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With fixed timings, autotuning selects OpenVINO on any CPU, provided that it builds and passes verification."""
     import timm
     import torch
     from PIL import Image
     from sklearn.datasets import load_sample_images
 
+    monkeypatch.setenv("PYTHONPATH", add_fixed_timings({})["PYTHONPATH"])
     names = ["timm/resnet18.a1_in1k", "timm/resnet50.a1_in1k"]
     Path("photos").mkdir()
     photos = [Path(shutil.copy(file, "photos")) for file in load_sample_images().filenames]
@@ -106,7 +110,9 @@ def test_published_resnets_on_photos_with_autotuned_engines(ensemblectl: Path) -
     with serve(ensemblectl, "ensemble.yaml", "--wait-for-profiles") as url:
         run(ensemblectl, "predict", url, "--data", "photos", "--save", "served.npz")
         cells = read_cells(url, "job")
-    print({cell["name"]: cell["engines"] for cell in cells})
+    assert len({cell["member"] for cell in cells}) == len(names)
+    for cell in cells:
+        assert cell["engines"] == [OPENVINO], cell
     assert {cell["verification"] for cell in cells} == {"Verified"}
 
     expected = []
