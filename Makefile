@@ -31,6 +31,14 @@ BUILD_IMAGE = bash tools/build-image.sh $(BUILDER) build $(if $(findstring --pla
 # tests/compatibility runs separately, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
 TESTS := tests/cluster tests/integration tests/smoke tests/unit
 SLOW_TESTS ?= $(TESTS)
+# The parts of the slow tier, which the scheduled workflow runs side by side. The last one gets every new folder.
+SLOW_PARTS := nodes cluster integrations runtime toolkit
+SLOW_nodes := tests/cluster/machines
+SLOW_cluster := $(wildcard tests/cluster/test_*.py)
+SLOW_integrations := tests/integration/integrations
+SLOW_runtime := $(addprefix tests/integration/,gateway members partition pipeline serve span) $(wildcard tests/integration/test_*.py)
+INTEGRATION_FOLDERS := $(patsubst %/,%,$(sort $(dir $(wildcard tests/integration/*/test_*.py))))
+SLOW_toolkit := $(filter-out $(SLOW_integrations) $(SLOW_runtime),$(INTEGRATION_FOLDERS)) tests/smoke tests/unit
 COMPATIBILITY_WORKERS ?= 2
 # The markers of `make test-system`, and those that CI leaves to the scheduled workflow.
 SYSTEM := cluster or browser or proxy or extended
@@ -81,6 +89,10 @@ test-all: test test-compatibility test-pooled ## Run all that CI runs
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow
 	$(ENCLOSED) $(BIN)/pytest $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not hub"
+
+.PHONY: $(addprefix test-slow-,$(SLOW_PARTS))
+$(addprefix test-slow-,$(SLOW_PARTS)): test-slow-%:
+	$(MAKE) test-slow SLOW_TESTS="$(SLOW_$*)"
 
 test-hub: $(DEV_READY) ## Run the long tests that need a network: published models from Hugging Face, and wheels from PyPI
 	$(BIN)/pytest tests/compatibility --durations 10 -m "$(SCHEDULED)"

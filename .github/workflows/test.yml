@@ -20,6 +20,10 @@ jobs:
           persist-credentials: false
           fetch-depth: 0  # the upgrade tests run earlier releases
       - uses: ./.github/actions/prepare-runner
+        with:
+          cache: system
       # The test cluster's nodes need root. The tests also run actionlint on these workflows.
       - name: Run the tests
         run: sudo env "PATH=$PATH" .ci/run
+      - name: Let the runner save the cache
+        run: sudo chown -R "$USER" ~/.cache/ensembles

@@ -1,4 +1,4 @@
-# Runs the tests that take too long for every push.
+# Runs the tests that take too long for every push, and the property tests with a new seed.
 name: Thorough
 
 on:
@@ -9,23 +9,49 @@ on:
 permissions:
   contents: read
 
+env:
+  # Each run draws other examples and fleet histories. A repeated attempt draws the same ones.
+  ENSEMBLES_SEED: ${{ github.run_id }}
+
 jobs:
-  test:
+  slow:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 300  # all parts together take about four hours on two cores
     strategy:
       fail-fast: false
       matrix:
-        target: [test-slow, test-hub, test-full-image]
+        target: [test-slow-nodes, test-slow-cluster, test-slow-integrations, test-slow-runtime, test-slow-toolkit]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
           fetch-depth: 0  # the upgrade tests run earlier releases
       - uses: ./.github/actions/prepare-runner
+        with:
+          cache: slow
       - name: Install the servers and clients that only the slow tests use
         run: sudo apt-get install --yes --no-install-recommends default-jre-headless haproxy npm runsc valgrind
       # The test cluster's nodes need root. With CI=true, a test whose requirements are missing fails.
       - name: Run the tests
-        run: sudo env "PATH=$PATH" CI=true make ${{ matrix.target }}
+        run: sudo env "PATH=$PATH" "ENSEMBLES_SEED=$ENSEMBLES_SEED" CI=true make ${{ matrix.target }}
+      - name: Let the runner save the cache
+        run: sudo chown -R "$USER" ~/.cache/ensembles
+
+  other:
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        # The last two have the property tests and the fleet simulation.
+        target: [test-hub, test-full-image, test-quick, test-integration]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0  # the upgrade tests run earlier releases
+      - uses: ./.github/actions/prepare-runner
+      - name: Run the tests
+        run: sudo env "PATH=$PATH" "ENSEMBLES_SEED=$ENSEMBLES_SEED" CI=true make ${{ matrix.target }}

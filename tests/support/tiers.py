@@ -27,7 +27,7 @@ class Selection:
 
     def collects(self, file: Path) -> bool:
         """Return whether the command reads this file."""
-        is_in_folder = any(file.is_relative_to(path) for path in self.paths)
+        is_in_folder = not set(file.parents).isdisjoint(self.paths)
         return file in self.paths or (is_in_folder and file.name.startswith("test_"))
 
     def matches(self, markers: frozenset[str]) -> bool:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.seeds import SEED_VARIABLE
 from support.tiers import MARKED_FOLDERS, ROOT, Selection, count_runs, read_make_selections, read_selections
 
 TEST_FILES = sorted(
@@ -59,6 +60,18 @@ def test_ci_runs_each_test_once_unless_it_is_scheduled() -> None:
     for file in list_distinct_files():
         if file.name.startswith("test_"):
             assert count_runs(selections, file, marker_sets) == expected, file
+
+
+def test_parts_of_the_slow_tier_run_each_file_once() -> None:
+    selections = read_selections("thorough.yml")
+    for file in TEST_FILES:
+        if file.name.startswith("test_") and not file.is_relative_to(GPU_TESTS):
+            assert count_runs(selections, file, [frozenset({"slow"})]) == [1], file
+
+
+def test_only_the_scheduled_workflow_selects_a_seed() -> None:
+    files = [*(ROOT / ".github" / "workflows").iterdir(), ROOT / ".ci" / "run", ROOT / "Makefile"]
+    assert [file.name for file in files if SEED_VARIABLE in file.read_text()] == ["thorough.yml"]
 
 
 def test_thorough_workflow_is_scheduled() -> None:

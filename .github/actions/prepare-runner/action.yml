@@ -1,5 +1,10 @@
 name: Prepare the runner
-description: Installs Python, Go and the Debian packages that the tests need.
+description: Installs Python, Go and the Debian packages that the tests need, and restores their caches.
+
+inputs:
+  cache:
+    description: The name under which programs, environments and trained models are kept. Without it, none are.
+    default: ""
 
 runs:
   using: composite
@@ -24,3 +29,19 @@ runs:
     - name: Install the Debian packages
       shell: bash
       run: sudo env "PATH=$PATH" .ci/install-packages
+    # The archives of the images are useless without buildah's storage, and depend on the source code.
+    - uses: actions/cache@v4
+      if: inputs.cache != ''
+      with:
+        path: |
+          ~/.cache/ensembles/*
+          !~/.cache/ensembles/images
+        key: >-
+          ${{ inputs.cache }}-${{ hashFiles('requirements/dev.lock', 'tests/cluster/**/go.mod', 'tests/support/downloads.py',
+          'tests/support/third_party.py', 'tests/support/testbed/binaries.py', 'tests/support/testbed/packages.py') }}
+    - name: Share the cache with root, who runs the tests
+      shell: bash
+      run: |
+        mkdir -p ~/.cache/ensembles
+        sudo mkdir -p /root/.cache
+        sudo ln -s ~/.cache/ensembles /root/.cache/ensembles
