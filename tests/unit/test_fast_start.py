@@ -22,9 +22,11 @@ from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE, ArtifactCache
 class Counting:
     def __init__(self, *, mixes_rows: bool) -> None:
         self.calls, self._mixes_rows = 0, mixes_rows
+        self.rows = 0
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         self.calls += 1
+        self.rows += len(inputs[0])
         return [inputs[0] + self._mixes_rows * inputs[0].mean(axis=0)]
 
 
@@ -54,20 +56,31 @@ def load_postponed(model: object) -> object:
     return validation.ensure_row_independence(member, model, inputs, device, cache)
 
 
-def test_slow_model_runs_single_rows_until_it_is_probed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(validation, "_SLOW_ROW_SECONDS", 0)
+def charge_calls(monkeypatch: pytest.MonkeyPatch, model: Counting, call_seconds: float, row_seconds: float) -> None:
+    """Replace the clock with the cost of the model's calls so far."""
+    monkeypatch.setattr(validation, "read_cpu_time", lambda: model.calls * call_seconds + model.rows * row_seconds)
+
+
+@pytest.mark.parametrize(("row_seconds", "calls"), [(0.1, 2), (18, 1)])
+def test_slow_model_runs_single_rows_until_it_is_probed(
+    monkeypatch: pytest.MonkeyPatch, row_seconds: float, calls: int
+) -> None:
     model = Counting(mixes_rows=True)
+    charge_calls(monkeypatch, model, 0, row_seconds)
     rows = np.arange(12, dtype=np.float32).reshape(4, 3)
 
     served = load_postponed(model)
 
-    assert model.calls == 1
+    assert model.calls == calls
     np.testing.assert_array_equal(served.predict([rows])[0], 2 * rows)
 
 
-def test_fast_model_keeps_its_batches_while_autotuning_is_postponed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(validation, "_SLOW_ROW_SECONDS", 60)
+@pytest.mark.parametrize("call_seconds", [0, 0.5])
+def test_model_with_fast_rows_keeps_its_batches_while_autotuning_is_postponed(
+    monkeypatch: pytest.MonkeyPatch, call_seconds: float
+) -> None:
     model = Counting(mixes_rows=False)
+    charge_calls(monkeypatch, model, call_seconds, 0.001)
 
     assert load_postponed(model) is model
 

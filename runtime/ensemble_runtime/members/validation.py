@@ -39,6 +39,10 @@ logger = logging.getLogger(__name__)
 _PROBE_LENGTH = 16
 _SLOW_PROBE_SECONDS = 0.1
 _SLOW_ROW_SECONDS = 0.08
+_SLOW_PAIR_RATIO = 1.5
+"""If two rows take less than this multiple of one, most of the time is a fixed cost, which only batches spread."""
+_MAX_CALL_SECONDS = 2.0
+"""A row that takes this long is slow in itself, so no second one is timed."""
 _UNBATCHED_ROW_SECONDS = 5.0
 """A CPU gains nothing from batching rows that take this long, so they run one at a time and need no probe."""
 _EXTREME_SCALE = 1000.0
@@ -88,7 +92,7 @@ def ensure_row_independence(
     if artifacts.read(unbatched_name) is not None:
         cache[_BATCH_SIZE_KEY] = 1
         return _UnbatchedModel(model)
-    if cache.is_postponed() and _is_single_row_slow(model, inputs, device, _SLOW_ROW_SECONDS):
+    if cache.is_postponed() and _has_slow_rows(model, inputs, device):
         # Single rows cannot interact, and batches would gain little. The model is probed when it is autotuned.
         return FixedBatchModel(model, 1)
     found = _probe_row_independence(member, model, inputs, device)
@@ -130,20 +134,33 @@ def _read_compute_time(device: Device) -> float:
     return read_cpu_time() / thread_count(device)
 
 
-def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec], device: Device, seconds: float) -> bool:
-    """Return whether the model accepts one row, and takes so long for it that the probe would delay the start."""
+def _time_rows(model: Model, inputs: Sequence[TensorSpec], device: Device, rows: int) -> float | None:
+    """Return the seconds of one batch, or None if the model does not return a result for each of its rows."""
     random = np.random.default_rng(1)
-    row = [random_rows(spec, 1, _PROBE_LENGTH, random) for spec in inputs]
+    batch = [random_rows(spec, rows, _PROBE_LENGTH, random) for spec in inputs]
     started = _read_compute_time(device)
-    outputs = try_predict(model, row)
-    is_slow = _read_compute_time(device) - started >= seconds
-    return is_slow and outputs is not None and all(values.shape[:1] == (1,) for values in outputs)
+    outputs = try_predict(model, batch)
+    seconds = _read_compute_time(device) - started
+    if outputs is None or any(values.shape[:1] != (rows,) for values in outputs):
+        return None
+    return seconds
+
+
+def _has_slow_rows(model: Model, inputs: Sequence[TensorSpec], device: Device) -> bool:
+    """Return whether the probe would delay the start, and the time of a call comes from its rows."""
+    single_seconds = _time_rows(model, inputs, device, 1)
+    if single_seconds is None or single_seconds < _SLOW_ROW_SECONDS:
+        return False
+    if single_seconds >= _MAX_CALL_SECONDS:
+        return True
+    pair_seconds = _time_rows(model, inputs, device, 2)
+    return pair_seconds is not None and pair_seconds >= _SLOW_PAIR_RATIO * single_seconds
 
 
 def _is_too_slow_to_batch(model: Model, inputs: Sequence[TensorSpec], device: Device, first_seconds: float) -> bool:
     """A slow first call is repeated, because it may only have compiled the model."""
     was_slow = device.kind is DeviceKind.CPU and first_seconds >= _UNBATCHED_ROW_SECONDS
-    return was_slow and _is_single_row_slow(model, inputs, device, _UNBATCHED_ROW_SECONDS)
+    return was_slow and (_time_rows(model, inputs, device, 1) or 0.0) >= _UNBATCHED_ROW_SECONDS
 
 
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
