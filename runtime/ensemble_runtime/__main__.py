@@ -24,6 +24,7 @@ from ensemble_runtime.errors import EnsembleError, ManifestError
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
 from ensemble_runtime.util.optional_dependencies import install_hint, reduce_garbage_collection
+from ensemble_runtime.util.thread_defaults import set_thread_defaults
 from ensemble_runtime.util.trust import trust_private_authorities
 
 _LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR")
@@ -80,8 +81,7 @@ def _build_parser(requested: str = "") -> argparse.ArgumentParser:
 
 def _run_command(command: Command[Any, Any], options: argparse.Namespace) -> int:
     if command.forks:
-        # Set before numpy is imported: OpenBLAS would start threads, which do not survive a fork.
-        os.environ["OPENBLAS_NUM_THREADS"] = "1"
+        set_thread_defaults()
     if CACHE in command.options:
         from ensemble_runtime.storage.artifacts import enable_artifact_cache
 

@@ -17,6 +17,7 @@ from typing import NoReturn
 
 from ensemble_runtime.util.optional_dependencies import preload, reduce_garbage_collection
 from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.thread_defaults import set_thread_defaults
 from ensemble_runtime.util.trust import trust_private_authorities
 from ensemblectl.host.protocol import DESCRIPTOR_COUNT, GROUP_SIGNALS, ForkRequest
 
@@ -139,8 +140,7 @@ def _flush_streams() -> None:
 
 def main() -> None:
     """Run a host."""
-    # Libraries read these settings when they are imported.
-    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # its threads would not survive a fork
+    set_thread_defaults()
     trust_private_authorities()
     reduce_garbage_collection()
     ForkServer(socket.socket(fileno=os.dup(0))).run()

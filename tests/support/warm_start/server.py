@@ -139,8 +139,8 @@ def _run_module(module: str) -> int:
 
 
 def main(name: str, descriptor: str) -> None:
-    # The programs set this themselves, before they import numpy. A fork gets the environment of its launch instead.
-    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    # The programs call this themselves, before their imports. A fork gets the environment of its launch instead.
+    import_module("ensemble_runtime.util.thread_defaults").set_thread_defaults()
     del sys.path[0]  # the folder of the tests
     gc.disable()
     for module in MODULES[name]:
