@@ -27,7 +27,7 @@ class Items:
     def __init__(self, layout: Record, tensors: Tensors) -> None:
         """`tensors` are the request's inputs, with a batch axis."""
         self._layout = layout
-        self._tensors = tensors
+        self.tensors = tensors
         self.count = len(next(iter(tensors.values())))
         self._paths: dict[tuple[str, int], Path] = {}
         self._frame: Any = None
@@ -35,7 +35,7 @@ class Items:
 
     def has_tensors(self, tensors: Tensors) -> bool:
         """Return whether these tensors are views of the same memory as this object's."""
-        for name, own in self._tensors.items():
+        for name, own in self.tensors.items():
             other = tensors[name]
             if other.shape != own.shape or other.ctypes.data != own.ctypes.data:
                 return False
@@ -43,7 +43,7 @@ class Items:
 
     def make_record(self) -> dict[Any, Any]:
         """Return the first item as a record."""
-        values = {column.name: decode_values(column, self._tensors)[0] for column in self._layout.columns}
+        values = {column.name: decode_values(column, self.tensors)[0] for column in self._layout.columns}
         values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
         return {name: values[name] for name in self._layout.names}
 
@@ -53,7 +53,7 @@ class Items:
 
         if self._frame is not None:
             return self._frame.copy()
-        series = {column.name: decode_series(column, self._tensors) for column in self._layout.columns}
+        series = {column.name: decode_series(column, self.tensors) for column in self._layout.columns}
         for leaf in self._layout.leaves:
             series[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
         frame = pandas.DataFrame({name: series[name] for name in self._layout.names})
@@ -63,7 +63,7 @@ class Items:
         return frame.copy()
 
     def _decode_leaf(self, leaf: Leaf, row: int) -> Any:
-        item = take_row({leaf.tensor: self._tensors[leaf.tensor]}, row)
+        item = take_row({leaf.tensor: self.tensors[leaf.tensor]}, row)
         if leaf.form is Form.BYTES:
             return item[leaf.tensor].tobytes()
         if leaf.form is not Form.PATH:

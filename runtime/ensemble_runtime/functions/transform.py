@@ -18,6 +18,7 @@ from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout
 from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.records import Items, select_arguments
 from ensemble_runtime.functions.results import read_results
+from ensemble_runtime.functions.selection import ColumnCopy
 from ensemble_runtime.functions.structures import flatten_arguments, to_array
 from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
 from ensemble_runtime.transforms.base import (
@@ -60,6 +61,7 @@ class _Functions(Transform[FunctionsOptions]):
         self.layout = EnsembleLayout.model_validate_json(layout)
         self._preprocess = objects["preprocess"]
         self._combine = objects["combine"]
+        self._copies = [ColumnCopy.find(self.layout.record, function) for function in self.layout.functions]
         self._row_specs = {spec.name: spec for spec in context.parts.inputs}
         self._needs_single_rows = any(member.runs_alone for member in self.layout.members)
         """Without `packs_rows`, such a member could not see the rows of an item together, as it does in Python."""
@@ -81,7 +83,11 @@ class _Functions(Transform[FunctionsOptions]):
     def make_rows(self, items: Items) -> dict[str, Array]:
         """Run each preprocessing function once, and return the inputs of all members."""
         rows: dict[str, Array] = {}
-        for layout, function in zip(self.layout.functions, self._preprocess, strict=True):
+        for layout, function, copy in zip(self.layout.functions, self._preprocess, self._copies, strict=True):
+            copied = None if copy is None else copy.apply(items.tensors)
+            if copied is not None:
+                rows |= copied
+                continue
             if layout.selection is None:
                 arguments = self._call(layout.name, function, self._make_argument(items), is_reading_item=True)
             else:
