@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -51,8 +52,8 @@ def warm_up(
     batch_size: int,
     *,
     once: bool = False,
-) -> None:
-    """Run a model on synthetic inputs and check its outputs.
+) -> dict[int, float]:
+    """Run a model on synthetic inputs, check its outputs, and return this thread's CPU seconds by batch size.
 
     Batch sizes 1 and `batch_size` each run twice, because JIT compilers specialize on the second call with a shape.
     With `once`, they run only once.
@@ -62,16 +63,20 @@ def warm_up(
         OutOfMemoryError: The model runs out of memory.
     """
     length = find_working_length(model, inputs, _WARM_UP_LENGTH)
-    for rows in sorted({1, batch_size}):
+    seconds = dict.fromkeys(sorted({1, batch_size}), math.inf)
+    for rows in seconds:
         for value in (1,) if once else (0, 1):
             batch = [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
+            started = time.thread_time()
             try:
                 results = model.predict(batch)
             except ModelInvalidError as error:
                 raise ModelInvalidError(f"member '{member}': {error}") from error
             except Exception as error:
                 raise _warm_up_error(member, inputs, batch, error) from error
+            seconds[rows] = min(seconds[rows], time.thread_time() - started)
             check_outputs(member, results, outputs, rows)
+    return seconds
 
 
 def _warm_up_error(

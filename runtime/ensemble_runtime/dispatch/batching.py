@@ -12,6 +12,7 @@ from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from math import inf
 
 import numpy as np
@@ -19,6 +20,10 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sharding import shard_summed_members
+from ensemble_runtime.config.transforms.spec import collects_requests
+from ensemble_runtime.dispatch.collection_limits import MemberLimits
+from ensemble_runtime.dispatch.collector import CollectionLimits
+from ensemble_runtime.dispatch.holding import HeldRequests
 from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowAllocator, RowLease, TensorViews, read_outcome
 from ensemble_runtime.dispatch.monitoring import (
     AgreementTracker,
@@ -154,6 +159,9 @@ class Batcher:
         self._background: list[RowLease] = []
         self._subsets = SubsetRequests(arena)
         self._overtaking = Overtaking()
+        self._member_limits = MemberLimits(arena)
+        self._is_collected_earlier = collects_requests(config.transforms or ())
+        self._held_requests: HeldRequests | None = None
         self._pipelines: dict[int, VersionedPipeline] = {}
         self.current = self.at(arena.versions.read().current)
         """The pipeline of the version that serves clients."""
@@ -323,6 +331,8 @@ class Batcher:
                     lease.settled = True
             if self._subsets.waiting and self._subsets.remove(lease):
                 lease.settled = True
+            if self._held_requests is not None and lease in self._held_requests:
+                lease.settled = True
             self._end(lease)
             if not lease.settled:
                 self._requests.flags[lease.slot] |= CANCELLED
@@ -366,6 +376,8 @@ class Batcher:
         lease.done = None
         self._requests.phase[lease.slot] = RESPONDED
         self._timeouts[lease.slot] = self._deadlines[lease.slot] = inf
+        if self._held_requests is not None:
+            self._held_requests.record_end(lease)
 
     # -- sending to the members ----------------------------------------------------------------------------------------
 
@@ -374,6 +386,9 @@ class Batcher:
             for queue, members, leases, blobs in self._subsets.take():
                 self._sender.send(queue, leases, blobs)
                 self._wake(len(leases), members)
+        limits = self._member_limits.read(self._loop.time())
+        if limits is not None and self._pending:
+            self._collect_pending(limits)
         if self._pending or self._priority:
             for queue, leases in ((NORMAL, self._pending), (HIGH, self._priority)):
                 if leases:
@@ -383,6 +398,25 @@ class Batcher:
         while self._background:
             self._push(NORMAL, [self._background.pop(0)])  # one at a time, because their versions may differ
             self._wake(1)
+
+    def _collect_pending(self, limits: CollectionLimits) -> None:
+        """Send the pending requests in few batches, because the members' calls are expensive."""
+        leases, self._pending = self._pending, []
+        has_deadline = any(self._deadlines[lease.slot] < inf for lease in leases)
+        if self._is_collected_earlier or has_deadline:
+            self._send_batch(leases)
+            return
+        if self._held_requests is None:
+            self._held_requests = HeldRequests(self._loop, limits, self._send_batch)
+        self._held_requests.collector.limits = limits
+        self._held_requests.add(leases)
+
+    def _send_batch(self, leases: list[RowLease]) -> None:
+        for _, same_version in groupby(leases, key=lambda lease: id(lease.version)):  # their shadows may differ
+            self._push(NORMAL, list(same_version))
+        limits = self._member_limits.read(self._loop.time())
+        is_small = limits is not None and sum(lease.rows for lease in leases) < limits.large_batch_rows
+        self._wake(len(leases), is_one_batch=is_small)
 
     def _push(self, queue: int, leases: list[RowLease]) -> None:
         arena = self._arena
@@ -496,6 +530,8 @@ class Batcher:
             self._sweep = self._loop.call_later(self._sweep_period(), self._check_deadlines)
 
     def _send_control(self, lease: RowLease | None, operation: int) -> None:
+        if lease is not None and self._held_requests is not None and lease in self._held_requests:
+            self._held_requests.send_all()  # a request must be queued before any control message about it
         controls = self._controls
         # The ring fills only while no combiner runs; expired deadlines are sent again.
         if lease is not None and len(controls) < len(controls.table):

@@ -160,18 +160,19 @@ class FinishTimes:
         self.ranks: list[tuple[bool, float]] = []
         """By member: the order of assignment. Members without a choice come first, then the slowest."""
 
-    def start(self) -> bool:
+    def start(self, *, has_slow_calls: bool = False) -> bool:
         """Read the state of the devices for a round of assignments, or return False if all members are fast."""
         now = time.monotonic_ns()
         if now >= self._expires:
             self._expires = now + _ESTIMATE_LIFETIME_NS
             self._estimate()
-        if self._is_slow:
+        is_slow = self._is_slow or has_slow_calls
+        if is_slow:
             self._busy_ns = [0.0] * len(self._busy_ns)
             for cell, started in enumerate(self._arena.batch_started):
                 if started:  # an overdue batch is assumed to run as long again as it is late
                     self._busy_ns[self._devices[cell]] += abs(started + self._batch_ns[cell] - now)
-        return self._is_slow
+        return is_slow
 
     def assign(self, member: int, count: int) -> list[int]:
         """Return up to `count` idle processes of a member, and add a row's time to their devices."""
@@ -214,7 +215,7 @@ class WorkerNotifier:
         self._next = [0] * len(self._processes)
         self._finish_times = FinishTimes(arena)
 
-    def ring(self, requests: int, members: Sequence[int] | None = None) -> None:
+    def ring(self, requests: int, members: Sequence[int] | None = None, *, is_one_batch: bool = False) -> None:
         """Wake as many processes of each member as there is work for, and at least one.
 
         Idle processes come first, and among them those whose device would finish the work first.
@@ -222,6 +223,7 @@ class WorkerNotifier:
         Args:
             requests: Number of requests that were queued.
             members: The members whose queues received them; None: all.
+            is_one_batch: The members' calls are expensive, and one cell of each will take all the requests.
         """
         workers = self._workers
         if not self._has_replicas and members is None:
@@ -231,10 +233,12 @@ class WorkerNotifier:
         idle = self._idle
         rung: set[int] = set()
         members, times = self._leaders if members is None else members, self._finish_times
-        compares = self._has_replicas and times.start()
+        compares = self._has_replicas and times.start(has_slow_calls=is_one_batch)
         for member in sorted(members, key=times.ranks.__getitem__) if compares else members:
             processes = self._processes[member]
             waiting = max(1, sum(map(len, self._queues[member])) if requests < len(processes) else len(processes))
+            if is_one_batch:
+                waiting = 1
             wanted = times.assign(member, waiting) if compares else [p for p in processes if idle[p]][:waiting]
             if not wanted:
                 self._next[member] = turn = (self._next[member] + 1) % len(processes)

@@ -22,6 +22,7 @@ from ensemble_runtime.config.updates import list_postponable_members
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
 from ensemble_runtime.devices.resources import limit_device, limit_torch, trim_heap
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums
+from ensemble_runtime.engines.call_cost import CallCost
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor, release_device_memory
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.guard import EngineGuard
@@ -287,9 +288,11 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         model = ensure_row_independence(member, model, config.inputs, device)
         model = add_postprocessing(combined, member, model, config.inputs, outputs)
     arena.state[cell] = WARMING
-    warm_up(
+    seconds = warm_up(
         member.name, model, config.inputs, config.outputs, batch_size, once=is_slow_to_warm_up(member, path, device)
     )
+    if device.kind is DeviceKind.CPU:
+        CallCost.fit(seconds).write(cache)
     check_class_axis(member.name, model, config.inputs, config.outputs, config.combination)
     return model
 

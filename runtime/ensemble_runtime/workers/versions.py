@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import logging
+import os
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Engines, Member
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.updates import RestartRequiredError
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.batch_adapter import Rows
+from ensemble_runtime.engines.call_cost import CallCost
 from ensemble_runtime.engines.cuda.executor import release_device_memory
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.errors import EnsembleError, VerificationError
@@ -34,6 +39,10 @@ LoadCells = Callable[[Arena, Sequence[int], Mapping[str, FetchedModel]], ModelIn
 _Load = tuple[LiveVersion, list[int], Arena]
 _ORIGIN = "origin"
 """The entry of a tuning cache that names the model to which its decisions apply."""
+_CHEAP_ROW_SECONDS = 1e-3
+_BACKGROUND_NICENESS = 10
+_GIL_SWITCH_SECONDS = 2e-4
+"""A pipeline releases the GIL dozens of times in one call, and may wait this long to get it back each time."""
 
 
 def find_origin(arena: Arena, version: LiveVersion, cell: int) -> int:
@@ -71,6 +80,7 @@ class VersionLoader:
         self._loaded = {(cell, find_origin(arena, first, cell)): (cell, arena) for cell in self._cells}
         """The key in the instance and the arena with the tuning cache of each model, by cell and origin."""
         self._thread = ThreadPoolExecutor(1, "load")
+        self._background_thread = ThreadPoolExecutor(1, "tune", initializer=_yield_to_requests)
         self._running: tuple[_Load, Future[ModelInstance]] | None = None
         self._failed: set[int] = set()
         self._rechecks: dict[int, Iterator[bool]] = {}
@@ -99,6 +109,8 @@ class VersionLoader:
         for cell in self._cells:
             _, source = self._loaded[cell, find_origin(self._arena, versions.current, cell)]
             claim_tuning_caches(self._arena, versions.current, cell, source)
+        for worker in self._workers:
+            worker.apply_call_cost()
         self._settle_rechecks(versions)
         pending = versions.pending
         if pending is None or pending.number in self._failed:
@@ -173,9 +185,24 @@ class VersionLoader:
         view.state = memoryview(bytearray(view.state)).cast("Q")
         view.tuning_caches = [TuningCache(SharedText(memoryview(bytearray(CACHE_BYTES)))) for _ in view.tuning_caches]
         view.prepared = {cell: cache.clone() for cell, cache in view.prepared.items()}
-        future = self._thread.submit(self._load, view, cells, version.models)
+        thread = self._background_thread if self._can_yield(version, cells) else self._thread
+        future = thread.submit(self._load, view, cells, version.models)
         self._running = (version, cells, view), future
         future.add_done_callback(self._notify)
+        return True
+
+    def _can_yield(self, version: LiveVersion, cells: Sequence[int]) -> bool:
+        """Return whether a load is the postponed autotuning of cheap rows, for which no update and no batch job waits.
+
+        Slower rows leave a loaded cell no idle time, so its engines would come minutes later.
+        """
+        is_update = version.id != self._arena.versions.read().current.id
+        if is_update or os.environ.get(PROVISIONAL_VARIABLE) == TUNE_ON_DEMAND:
+            return False
+        for cell in cells:
+            cache = self._arena.tuning_caches[cell]
+            if not cache.is_postponed() or CallCost.read(cache).row_seconds > _CHEAP_ROW_SECONDS:
+                return False
         return True
 
     def _notify(self, _: object) -> None:
@@ -229,6 +256,13 @@ class VersionLoader:
                         model = _sum_after(model, reweighted.add_up)
             models[number] = distinct.setdefault((key, terms), model)
         return models
+
+
+def _yield_to_requests() -> None:
+    """Leave this thread only the CPU time that requests do not need, or else a tenth of its core."""
+    with suppress(OSError):  # a sandbox may forbid it
+        os.nice(_BACKGROUND_NICENESS)  # Linux applies it to the calling thread
+    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
 
 
 def _sum_after(model: CellModel, add_up: Callable[[Rows], None]) -> CellModel:

@@ -19,6 +19,7 @@ from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite
 from ensemble_runtime.combine.combiner import InlineCombiner
 from ensemble_runtime.config import DeviceKind, TensorSpec
 from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.engines.call_cost import CallCost
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.validation import check_device
 from ensemble_runtime.shm.arena import Arena
@@ -185,6 +186,11 @@ class Worker:
         if current.number != self._arena.version_number:
             self._arena = self._arena.at(current)
             self._inline_combiner = InlineCombiner.of(self._arena, self._doorbells, self.cell)
+
+    def apply_call_cost(self) -> None:
+        """Adapt the batches to the cost of the current model."""
+        cost = CallCost.read(self._arena.tuning_caches[self.cell])
+        self._consumer.undivided_rows = cost.count_undivided_rows(self._batch_size)
 
     def _find_model(self, slots: list[int]) -> CellModel | None:
         """Return the model of these requests; None if they need different ones, or one that is not loaded."""

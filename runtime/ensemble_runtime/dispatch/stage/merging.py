@@ -12,12 +12,13 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.transforms.base import TransformOptions
 from ensemble_runtime.config.transforms.spec import is_batched
-from ensemble_runtime.dispatch.stage.collector import LARGE_BATCH_ROWS
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.tasks import Job
 from ensemble_runtime.transforms.base import Tensors, slice_rows
 
+_MAX_REQUEST_ROWS = TransformOptions.collected_rows
 _MAX_REQUEST_BYTES = 2**16
 """The event loop copies the inputs."""
 
@@ -51,7 +52,7 @@ def group_requests(jobs: Iterable[Job], max_rows: int) -> Iterator[list[Job]]:
 
 def _can_merge(job: Job) -> bool:
     lease = job.lease
-    is_small = lease.rows < LARGE_BATCH_ROWS and lease.size <= _MAX_REQUEST_BYTES and len(job.tasks) == 1
+    is_small = lease.rows < _MAX_REQUEST_ROWS and lease.size <= _MAX_REQUEST_BYTES and len(job.tasks) == 1
     if not is_small or job.runs_alone or job.requests:
         return False
     options = job.options

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.config.transforms.spec import get_memory_budget, is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import collects_requests, get_memory_budget, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
@@ -26,7 +26,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     has_large_result,
     record_unknown_categories,
 )
-from ensemble_runtime.dispatch.stage.collector import create_collector
+from ensemble_runtime.dispatch.stage.collection import JobCollector
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests, merge_inputs
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
@@ -88,7 +88,7 @@ class StageScheduler:
         self._queue = TaskQueue(is_batched=self._is_batched)
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
-        self._collector = create_collector(config.transforms or ())
+        self._collector = JobCollector(arena) if collects_requests(config.transforms or ()) else None
         self._collection_timer: asyncio.TimerHandle | None = None
         self._workers: list[WorkerConnection] = []
         self._connecting: set[asyncio.Task[None]] = set()
@@ -313,8 +313,29 @@ class StageScheduler:
             self._queue.add(task.job)
 
     def _start_queued_tasks(self) -> None:
-        if self._wait_for_larger_batch():
+        if self._collector is None:
+            self._start_batch()
             return
+        if self._collection_timer is not None:
+            self._collection_timer.cancel()
+        queued, now = self._queue.list_jobs(), self._loop.time()
+        start_time, count = self._collector.schedule(queued, now)
+        if start_time - now >= _TIMER_RESOLUTION_SECONDS:
+            self._collection_timer = self._loop.call_later(start_time - now, self._request_step)
+            return
+
+        later = queued[count:]
+        for job in later:
+            self._queue.remove(job)
+        started = self._start_batch()
+        self._collector.record_start(started, sum(job.lease.rows for job in started))
+        for job in later:
+            self._queue.add(job)
+        if started and later:
+            self._request_step()
+
+    def _start_batch(self) -> list[Job]:
+        """Start the queued tasks that a worker can take, and return their requests."""
         if self._max_merged_rows:
             for jobs in list(group_requests(self._queue.list_jobs(), self._max_merged_rows)):
                 self._merge_requests(jobs)
@@ -322,20 +343,7 @@ class StageScheduler:
         for task, worker in self._queue.assign(self._workers):
             self._start_task(task, worker)
             started += task.job.requests or [task.job]
-        if self._collector is not None:
-            self._collector.record_start(started)
-
-    def _wait_for_larger_batch(self) -> bool:
-        """Return whether the queued requests wait. A timer then ends the wait, unless another event does."""
-        if self._collector is None:
-            return False
-        if self._collection_timer is not None:
-            self._collection_timer.cancel()
-        seconds = self._collector.find_start_time(self._queue.list_jobs()) - self._loop.time()
-        if seconds < _TIMER_RESOLUTION_SECONDS:
-            return False
-        self._collection_timer = self._loop.call_later(seconds, self._request_step)
-        return True
+        return started
 
     def _accept_offers(self) -> None:
         """Lease rows for the offers that the window allows.
