@@ -60,6 +60,8 @@ from ensemblectl.manifest_file import read_manifest, read_profiles
 from ensemblectl.messages import note, progress
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
+_QUICK_FOLDER = "quick"
+"""Not `provisional`: the estimates that 0.6.0 has cached there may end at batch size 1."""
 _MAX_LATENCY_RATIO = 0.9
 """Larger CPU sets cost throughput, so they must lower the p99 to this fraction."""
 
@@ -251,7 +253,7 @@ def _profile_devices(
 ) -> PlanningInput:
     """Load or measure the profiles that are not stated; see `prepare_planning`."""
     spec, physical = ensemble.spec, [device for device in devices if device.kind in _PHYSICAL_KINDS]
-    store, quick_store = _profile_store(spec, sample), _profile_store(spec, sample, "provisional")
+    store, quick_store = _profile_store(spec, sample), _profile_store(spec, sample, _QUICK_FOLDER)
     needed = (*list_required_profiles(spec, digests, physical), *list_required_pair_profiles(spec, digests, physical))
     # A declared partition profile may apply to any objective; it then overrides the cached one.
     undeclared = (want for want in needed if want.partition is None or stated.missing([want]))
