@@ -20,7 +20,6 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.config.transforms.spec import collects_requests
 from ensemble_runtime.dispatch.collection_limits import MemberLimits
 from ensemble_runtime.dispatch.collector import CollectionLimits
 from ensemble_runtime.dispatch.holding import HeldRequests
@@ -160,7 +159,6 @@ class Batcher:
         self._subsets = SubsetRequests(arena)
         self._overtaking = Overtaking()
         self._member_limits = MemberLimits(arena)
-        self._is_collected_earlier = collects_requests(config.transforms or ())
         self._held_requests: HeldRequests | None = None
         self._pipelines: dict[int, VersionedPipeline] = {}
         self.current = self.at(arena.versions.read().current)
@@ -403,7 +401,7 @@ class Batcher:
         """Send the pending requests in few batches, because the members' calls are expensive."""
         leases, self._pending = self._pending, []
         has_deadline = any(self._deadlines[lease.slot] < inf for lease in leases)
-        if self._is_collected_earlier or has_deadline:
+        if self._member_limits.apply_before_transforms or has_deadline:
             self._send_batch(leases)
             return
         if self._held_requests is None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.transforms.spec import collects_requests
 from ensemble_runtime.dispatch.collector import MAX_WAIT_SECONDS, REFILL_SECONDS, CollectionLimits
 from ensemble_runtime.engines.call_cost import CallCost
 from ensemble_runtime.shm.arena import Arena
@@ -54,6 +55,8 @@ class MemberLimits:
     """The current limits of a runtime. They change when autotuning or an update replaces a model."""
 
     def __init__(self, arena: Arena) -> None:
+        self.apply_before_transforms = collects_requests(arena.config.transforms or ())
+        """Whether the transform stage collects the requests, so that their rows must not wait a second time."""
         self._arena = arena
         self._limits: CollectionLimits | None = None
         self._expires = -math.inf if _has_plain_requests(arena.config) else math.inf
