@@ -66,9 +66,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Choose how the test starts the project's programs; see `support.warm_start`."""
-    is_scheduled = item.get_closest_marker("slow") or item.get_closest_marker("hub")
+    is_hub_test = item.get_closest_marker("hub") is not None
     needs_gpu = item.path.is_relative_to(TESTS / "gpu")
-    if is_scheduled or needs_gpu or "new_interpreters" in getattr(item, "fixturenames", ()):
+    if is_hub_test or needs_gpu or "new_interpreters" in getattr(item, "fixturenames", ()):
         STARTER.disable()
     else:
         STARTER.enable()

@@ -4,5 +4,5 @@ While it is enabled, `subprocess.Popen` does so by itself. The result is a real 
 streams, environment, signals and exit code. Only `/proc/PID/cmdline`, `/proc/PID/environ` and its imports differ.
 
 A program gets a new interpreter if anything could change its imports: another Python, an installed wheel, or a variable
-such as PYTHONPATH. So do all programs of slow tests, and of tests that use the fixture `new_interpreters`.
+such as PYTHONPATH. So do all programs of tests that are marked `hub` or use the fixture `new_interpreters`.
 """
