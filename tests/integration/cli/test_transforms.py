@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import json
 import subprocess
 import sys
@@ -25,6 +26,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemblectl import Ensemble
 from ensemblectl.cli.main import app
 from ensemblectl.local.serving import find_free_port
+from support.fixed_profiles import pin_plan
 from support.vision import declare_image, declare_mask
 
 BAD_ROWS = 3
@@ -131,7 +133,9 @@ def write_ensemble(name: str, graphs: list[str], outputs: list[Any], transform: 
     for index, graph in enumerate(graphs):
         file = f"{name}-{index}.onnx"
         onnx.save(onnx.parser.parse_model(f'<ir_version: 9, opset_import: ["" : 17]>{graph}'), file)
-        members.append({"name": f"m{index}", "model": {"uri": f"file://./{file}", "format": "ONNX"}, "batchSizes": [4]})
+        digest = hashlib.sha256(Path(file).read_bytes()).hexdigest()
+        model = {"uri": f"file://./{file}", "format": "ONNX", "sha256": digest}
+        members.append({"name": f"m{index}", "model": model, "batchSizes": [4]})
     spec = {
         "transforms": [transform or {"type": "Photo"}],
         "members": members,
@@ -247,7 +251,7 @@ def assert_boxes_are_in_the_photos(names: list[str], boxes: list[Any]) -> None:
 
 
 def test_up_predict_and_bench_carry_photos_and_boxes(detector: Path) -> None:
-    with serve(detector) as (url, _):
+    with serve(pin_plan(detector, batch_size=4)) as (url, _):
         document = run_json("predict", url, "--data", "mixed", code=BAD_ROWS)
         assert_boxes_are_in_the_photos(document["files"], document["outputs"]["boxes"])
         assert [error["file"] for error in document["errors"]] == ["broken.jpg"]
@@ -458,7 +462,7 @@ def test_verify_compares_with_a_folder_of_masks(segmenter: Path) -> None:
     save_image(Path("mine/white.png"), mask * 255)
     Path("mine/trip").mkdir()
 
-    with serve(segmenter) as (url, _):
+    with serve(pin_plan(segmenter, batch_size=4)) as (url, _):
         command = ("verify", url, "--data", "dots", "--expected", "mine", "--strict")
         code, _, messages = run(*command)
         assert code == BAD_DATA and "trip/array.npy" in messages
