@@ -48,7 +48,7 @@ class QueueConsumer:
         self._rings = arena.queues[self.member]
         self._limit = config.cells[cell].batch_size
         self.undivided_rows = 1
-        """The rows that the cell takes even if its fair share is smaller."""
+        """The fewest rows that repay a call. The queue is not divided into smaller shares."""
         self._only_consumer = len(geometry.cells_of[self.member]) == 1
         self._process = geometry.hosts[cell]
         self._siblings = [p for p in geometry.processes_of[self.member] if p != self._process]
@@ -132,14 +132,14 @@ class QueueConsumer:
         if index == RETRY or waiting == 1:
             return 1
         count, analysis = _count_fitting(ring.rows(self._fair_share(waiting)), self._limit), self._arena.analysis
-        if count < min(waiting, self.undivided_rows):
-            count = max(count, _count_fitting(ring.rows(min(waiting, self.undivided_rows)), self.undivided_rows))
         return analysis.count_batch(ring.peek(count)[:, SLOT].tolist()) if any(analysis.slots) else count
 
     def _fair_share(self, waiting: int) -> int:
         """Return this cell's fair share of the entries, leaving some for the member's idle cells."""
         idle = self._arena.idle
         workers = 1 + sum([idle[process] for process in self._siblings])
+        if workers > 1 and self.undivided_rows > 1:
+            workers = max(1, min(workers, self.waiting_rows() // self.undivided_rows))
         return min(-(-waiting // workers), self._limit)
 
     def _take_priority(self, ring: Ring) -> int:

@@ -92,7 +92,7 @@ def test_held_request_times_out_and_is_queued_so_that_the_combiner_settles_it(ga
     assert gateway.consumer.waiting() == 2
 
 
-@pytest.mark.parametrize(("undivided_rows", "taken"), [(1, 5), (8, 8), (64, 10)])
+@pytest.mark.parametrize(("undivided_rows", "taken"), [(1, 5), (5, 5), (8, 10)])
 def test_cell_shares_with_an_idle_one_only_the_rows_that_repay_a_call(gateway, undivided_rows, taken):
     for _ in range(9):
         gateway.submit()
