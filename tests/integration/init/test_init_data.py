@@ -27,7 +27,8 @@ from ensemblectl.client.inference import predict as request_predictions
 from ensemblectl.data.files import find_sources
 from ensemblectl.data.inputs import DataOptions, read_inputs
 from ensemblectl.local import planning
-from ensemblectl.local.private_server import OfflineServer, plan_few_rows, read_offline_manifest
+from ensemblectl.local.offline_plans import plan_few_rows
+from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 from support.tables import init_table
 from support.trees import predict, save
