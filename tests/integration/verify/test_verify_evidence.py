@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -73,6 +74,11 @@ def save_graph(body: str, file: str = "net.onnx") -> None:
 
 
 @pytest.mark.extended
+def drop_progress(text: str) -> str:
+    """Remove the lines that a step logs only if it takes long."""
+    return re.sub(r"(?m)^.* \(after \d+ s\)\n", "", text)
+
+
 def test_fifteen_members_need_at_most_ten_lines() -> None:
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(20, 4)), columns=["age", "debt", "rent", "income"])
     table.to_csv("rows.csv", index=False)
@@ -87,10 +93,10 @@ def test_fifteen_members_need_at_most_ten_lines() -> None:
     log = Path("up.log")
     with log.open("w") as file, serve(Path(sys.executable).with_name("ensemblectl"), pinned, stdout=file, stderr=file):
         wait_for(lambda: "curl" in log.read_text(), "the ready message", 60)
-    served = log.read_text()
+    served = drop_progress(log.read_text())
 
     for text in (generated.stderr, verified.stderr + verified.stdout, served):
-        assert len(text.splitlines()) <= MAX_LINES, text
+        assert len(drop_progress(text).splitlines()) <= MAX_LINES, text
         assert "synthetic" not in text
     assert "the code around them was not checked" in generated.stderr.splitlines()[-1]
     assert verified.stdout.splitlines()[-1].startswith("the ensemble is verified")
