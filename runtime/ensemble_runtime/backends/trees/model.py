@@ -113,6 +113,16 @@ def softmax(scores: Array) -> Array:
 
 
 @dataclass(frozen=True)
+class NestedForests:
+    """The random forests within a scikit-learn estimator that is no forest itself."""
+
+    estimator: Any
+    forests: Sequence[Any]
+    bind: Callable[[Any], Callable[[Any], Array]]
+    """Returns the `predict_frame` of a copy of the estimator."""
+
+
+@dataclass(frozen=True)
 class Estimator:
     """A model as its library has loaded it."""
 
@@ -136,6 +146,7 @@ class Estimator:
     """The library's own prediction from a DataFrame. None if the library takes the matrix without any encoding."""
     read_forest: Callable[[], Forest] | None = None
     """Returns the trees behind `predict`."""
+    nested_forests: NestedForests | None = None
     needs_float64: bool | None = False
     """Whether rounding the numbers to FP32 changes predictions; None if the forest's thresholds decide."""
     threshold: float | None = None
@@ -242,6 +253,12 @@ class TabularModel:
             elif values.shape[1] == 1:
                 values = np.concatenate((1 - values, values), axis=1)
         return cast_output(values, self._output)
+
+    def with_frame_predictor(self, predict_frame: Callable[[Any], Array]) -> Self:
+        """Return a copy that passes the DataFrame of the features to another function."""
+        model = copy(self)
+        model._predict_frame = predict_frame
+        return model
 
     def with_predictor(self, predictor: Transform) -> Self:
         """Return a copy that runs an engine's predictor on the result of `encode`."""

@@ -19,7 +19,7 @@ from ensemble_runtime.backends.trees.backend import TabularBackend, classify_obj
 from ensemble_runtime.backends.trees.booster_steps import can_expose_booster, expose_booster, has_unplaced_categories
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
-from ensemble_runtime.backends.trees.model import Estimator, Forest, Tree, identity, sigmoid, softmax
+from ensemble_runtime.backends.trees.model import Estimator, Forest, NestedForests, Tree, identity, sigmoid, softmax
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
@@ -183,9 +183,7 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         features = [Feature("", FeatureUse.TEXT)]
         convert = _to_texts
 
-    def bind(name: str) -> Callable[[Any], Array]:
-        predict = getattr(model, name)
-        return lambda frame: _to_array(predict(convert(frame)))
+    bind = partial(_bind_method, model, convert=convert)
 
     # What a pipeline computes from a rounded value cannot be foreseen.
     estimator = Estimator(
@@ -202,6 +200,11 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     return _expose_trees(estimator, model, booster, method, convert)
 
 
+def _bind_method(model: Any, name: str, convert: Callable[[Any], Any]) -> Callable[[Any], Array]:
+    predict = getattr(model, name)
+    return lambda frame: _to_array(predict(convert(frame)))
+
+
 def _expose_trees(
     estimator: Estimator, model: Any, booster: Estimator | None, method: str, convert: Callable[[Any], Any]
 ) -> Estimator:
@@ -215,7 +218,17 @@ def _expose_trees(
         return _expose_forest(estimator, head, last, method, convert)
     if booster is not None and last is steps[-1] and can_expose_booster(head, last, booster):
         return expose_booster(estimator, head, last, booster, convert)
-    return estimator
+    forests = list(filter(_is_random_forest, _walk(model, set())))
+    if not forests:
+        return estimator
+    bind = partial(_bind_method, name=method, convert=convert)
+    return replace(estimator, nested_forests=NestedForests(model, forests, bind))
+
+
+def _is_random_forest(model: Any) -> bool:
+    """Return whether an object is a fitted forest with one target. A meta-estimator also holds unfitted ones."""
+    is_fitted = type(model).__name__.startswith(("RandomForest", "ExtraTrees")) and hasattr(model, "estimators_")
+    return is_fitted and _is_forest(model) and model.n_outputs_ == 1
 
 
 def _read_quantiles(model: Any) -> tuple[float, ...]:
