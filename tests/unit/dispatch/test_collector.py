@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from ensemble_runtime.dispatch.collection_limits import derive_limits
 from ensemble_runtime.dispatch.collector import MAX_WAIT_SECONDS, REFILL_SECONDS, CollectionLimits, RequestCollector
+from ensemble_runtime.dispatch.port import RequestOptions
+from ensemble_runtime.dispatch.stage.collection import JobCollector
+from ensemble_runtime.dispatch.stage.tasks import Job
 from ensemble_runtime.engines.call_cost import CallCost
+from support.stepped_pipeline import make_config
 
 LARGE_BATCH_ROWS = 64
 LIMITS = CollectionLimits(LARGE_BATCH_ROWS)
@@ -115,3 +121,18 @@ def test_call_cost_is_fitted_to_two_batch_sizes() -> None:
     assert cost == pytest.approx((0.01, 1e-4))
     assert cost.count_undivided_rows(64) == 64
     assert CallCost.fit({1: 0.1, 8: 0.8}).count_undivided_rows(8) == 1
+
+
+def make_job(priority: int = 0) -> Job:
+    return Job(SimpleNamespace(rows=1), None, RequestOptions(priority=priority), print, 1.0, frozenset(), print)
+
+
+def test_job_with_a_priority_starts_the_queued_ones() -> None:
+    options = SimpleNamespace(has_expensive_calls=True, collected_rows=16, is_batched=True)
+    transform = SimpleNamespace(parse_options=lambda: options)
+    config = make_config().model_copy(update={"transforms": (transform,)})
+    collector = JobCollector(SimpleNamespace(config=config))
+    collector.record_start([make_job()], 1)
+
+    assert collector.schedule([make_job()], 1.0) == (1 + MAX_WAIT_SECONDS, 1)
+    assert collector.schedule([make_job(), make_job(priority=1)], 1.0) == (-math.inf, 2)
