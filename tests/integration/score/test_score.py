@@ -116,7 +116,7 @@ def score(server: OfflineServer, manifest: Path, tmp_path: Path, monkeypatch: py
 
     def run(*arguments: str, code: int = 0, model: Any = server.model) -> dict[str, Any]:
         shared = type("Shared", (), vars(server) | {"model": model, "close": lambda _: None})()
-        monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_: shared)
+        monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_, **__: shared)
         arguments = ("score", str(manifest), "--out", "out", "-o", "json", *arguments)
         result = CliRunner().invoke(main.app, arguments, catch_exceptions=False)
         assert result.exit_code == code, result.output

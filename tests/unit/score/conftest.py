@@ -38,7 +38,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
             request_rows=64,
             close=lambda: None,
         )
-        monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_: server)
+        monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_, **__: server)
         shard = options.pop("shard", None)
         chosen = pipeline.ScoreOptions(ids=ids, max_errors=10_000, **options)
         capsys.readouterr()
@@ -48,7 +48,8 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         printed = capsys.readouterr()
         return json.loads(printed.out) | {"code": code, "stderr": printed.err}
 
-    manifest = SimpleNamespace(ensemble=SimpleNamespace(spec=None, metadata=SimpleNamespace(name="echo")))
+    spec = SimpleNamespace(request_signature=SimpleNamespace(inputs=()))
+    manifest = SimpleNamespace(ensemble=SimpleNamespace(spec=spec, metadata=SimpleNamespace(name="echo")))
     monkeypatch.setattr(scoring_run, "read_offline_manifest", lambda *_, **__: manifest)
     monkeypatch.setattr(scoring_run, "read_manifest", lambda _: manifest)
     monkeypatch.setattr(scoring_run, "describe_model", lambda *_: ServedModel("", "echo", (), 1, None))
