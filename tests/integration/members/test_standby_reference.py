@@ -199,7 +199,9 @@ def test_idle_engine_keeps_neither_its_large_output_nor_the_heap_of_a_sample(
     monkeypatch.setattr(EngineGuard, "is_sample_due", lambda *_: True)
     row = np.ones((1, 1, 1024, 2048), np.float32)
     trim_heap()
-    assert model.predict([row])[0].min() == 1
+    # This copy is the caller's. If it were freed now, its pages could stay in a gap of the test process's heap.
+    (output,) = model.predict([row])
+    assert output.min() == 1
 
     with_model = read_process_memory()["VmRSS"]
     del model
