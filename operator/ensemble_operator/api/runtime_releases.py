@@ -77,6 +77,8 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.memberOutputs": 6,
     "transforms.files.trainedWith": 6,
     "serving.modelName": 6,
+    "members.engines.pin=*nested*": 7,
+    "members.engines.disable=*nested*": 7,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 

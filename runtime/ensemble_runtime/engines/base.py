@@ -114,6 +114,8 @@ class Candidate(Generic[ResultT]):
     close: Callable[[ResultT], None] | None = None
     tuner: Tuner | None = None
     """Replaces the default autotuning of a member, where random inputs would not verify this engine."""
+    delays_start: bool = True
+    """Whether it takes so long to build and to time that a server may start without it."""
 
     def with_build(self, build: Callable[[], OtherT | None]) -> Candidate[OtherT]:
         """Return the candidate under the same name and terms, with a build that makes more of its result."""

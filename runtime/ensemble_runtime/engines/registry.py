@@ -115,8 +115,8 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
     """Autotune a member, or repeat the decision that an earlier start on the same kind of CPU has stored."""
     subject = f"member '{target.member.name}'"
     stored = StoredDecision(target.artifacts, target.member, target.device, candidates, target.file_bytes)
-    needs_timing = any(candidate.max_time_ratio is not None for candidate in candidates)
-    if needs_timing and stored.try_postponing(subject, cache):
+    delays_start = any(candidate.delays_start for candidate in candidates)
+    if delays_start and stored.try_postponing(subject, cache):
         return target.model
     benchmark = _create_benchmark(target)
     benchmark.scales = stored.scales

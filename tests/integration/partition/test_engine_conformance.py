@@ -73,7 +73,20 @@ def test_model_engine_matches_reference_and_leaves_it_usable(name: str, tmp_path
 
 @pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.cpu.")])
 def test_tree_engine_conforms(name: str, tmp_path: Path) -> None:
-    check_engine(name, save(train("LightGBM", make_table()), tmp_path))
+    if name == "trees.cpu.nested":
+        check_engine(name, save_nested_forest(tmp_path))
+    else:
+        check_engine(name, save(train("LightGBM", make_table()), tmp_path))
+
+
+def save_nested_forest(folder: Path) -> Path:
+    import skops.io
+    from sklearn.ensemble import RandomForestRegressor, VotingRegressor
+
+    rows = np.random.default_rng(0).normal(size=(50, 3))
+    voter = VotingRegressor([("forest", RandomForestRegressor(3, random_state=0))]).fit(rows, rows.sum(axis=1))
+    skops.io.dump(voter, folder / "voter.skops")
+    return folder / "voter.skops"
 
 
 @pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.fusion.")])

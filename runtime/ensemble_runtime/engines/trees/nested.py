@@ -7,11 +7,12 @@ calls the same trees in a plain loop, and adds their results in the same order.
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 from typing import Any
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.trees.model import TabularModel
-from ensemble_runtime.engines.base import Engine, ModelTarget
+from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
 
 
 class NestedForestEngine(Engine[ModelTarget, Model]):
@@ -21,6 +22,9 @@ class NestedForestEngine(Engine[ModelTarget, Model]):
 
     def applies(self, target: ModelTarget) -> bool:
         return isinstance(target.model, TabularModel) and target.model.estimator.nested_forests is not None
+
+    def bind(self, target: ModelTarget) -> Candidate[Model]:
+        return replace(super().bind(target), delays_start=False)
 
     def build(self, target: ModelTarget) -> Model:
         assert isinstance(target.model, TabularModel)
