@@ -15,7 +15,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from ensemblectl.cli.output import show_messages_on_stderr
 from support.file_times import FileTimes
-from support.passive_threads import make_threads_passive
+from support.passive_threads import make_threads_passive, set_native_variables
 from support.seeds import SEED_VARIABLE, read_seed, seed_hypothesis
 from support.tiers import MARKED_FOLDERS
 from support.warm_start.client import WarmStarter
@@ -72,6 +72,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         STARTER.disable()
     else:
         STARTER.enable()
+
+
+@pytest.hookimpl(specname="pytest_runtest_setup", tryfirst=True)
+def pytest_runtest_setup_threads() -> None:
+    """Restore the settings of the threads, which an earlier test may have removed from the environment."""
+    set_native_variables()
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ _spawn_interpreter = multiprocessing.util.spawnv_passfds
 
 def make_threads_passive() -> None:
     """Set the variables for the libraries that this process loads from now on, but not for its children."""
-    _set_variables()
+    set_native_variables()
     # By default, both pass on the C library's environment instead of `os.environ`.
     subprocess.Popen.__init__ = _init_popen_without_variables
     multiprocessing.util.spawnv_passfds = _spawn_interpreter_without_variables
@@ -36,7 +36,8 @@ def _list_added_variables() -> list[str]:
     return [name for name in PASSIVE_THREADS if name not in os.environ]
 
 
-def _set_variables() -> None:
+def set_native_variables() -> None:
+    """Set the variables for the libraries of this process. A test that patches one of them also removes it there."""
     # Native libraries see what `putenv` sets, but `os.environ` and its copies do not.
     for name in _list_added_variables():
         os.putenv(name, PASSIVE_THREADS[name])
@@ -53,4 +54,4 @@ def _spawn_interpreter_without_variables(*arguments: object) -> int:
     try:
         return _spawn_interpreter(*arguments)
     finally:
-        _set_variables()
+        set_native_variables()
