@@ -62,6 +62,8 @@ _RATE_STEP = 1.1
 _USAGE_SECONDS = 6 * 3600.0
 """Period over which an ensemble of fixed size must stay far below its capacity to be reported."""
 _LOW_UTILIZATION = 0.25
+_LARGE_SHARE = 0.5
+"""Traffic is skewed if a replica gets less than this fraction of what overloads another."""
 _SHARING_SETTINGS = Autoscaling(max_devices=1)
 _NO_OPTIONS = ScalingOptions(Scale(0, 1), {})
 logger = logging.getLogger(__name__)
@@ -117,6 +119,8 @@ def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: Ensemb
     """Return an ensemble's load from the previous and the latest counters of each replica."""
     target = (spec.objective.p99_ms or math.inf) / 1000
     rate = backlog = variance = requests = seconds = gateway_load = 0.0
+    slow_rates: list[float] = []
+    other_rates: list[float] = []
     for before, after in pods:
         served, spent = after.requests - before.requests, after.seconds - before.seconds
         elapsed = after.time - before.time
@@ -124,12 +128,24 @@ def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: Ensemb
         # Without a queue, requests were dropped for another reason, such as a client's concurrency limit.
         is_queueing = spent > served * target or (not served and after.pending > 0)
         arrived = served + (after.dropped - before.dropped + after.pending - before.pending if is_queueing else 0)
-        rate += rows * max(served, arrived) / elapsed
+        pod_rate = rows * max(served, arrived) / elapsed
+        (slow_rates if is_queueing else other_rates).append(pod_rate)
+        rate += pod_rate
         backlog += rows * max(0.0, after.pending - served / elapsed * target) if is_queueing and served else 0.0
         variance += served * (rows / elapsed) ** 2
         requests, seconds = requests + served, seconds + spent
         gateway_load += (after.gateway_seconds - before.gateway_seconds) / elapsed
-    return LoadSample(now, rate, backlog, seconds > requests * target, math.sqrt(variance), gateway_load)
+    reached = _count_reached_replicas(slow_rates, other_rates)
+    return LoadSample(now, rate, backlog, seconds > requests * target, math.sqrt(variance), gateway_load, reached)
+
+
+def _count_reached_replicas(slow_rates: Sequence[float], other_rates: Sequence[float]) -> int | None:
+    """Return `LoadSample.reached_replicas` from the arrival rates of the slow replicas, and of the others."""
+    if not slow_rates:
+        return None
+    large_share = _LARGE_SHARE * max(slow_rates)
+    idle_replicas = sum(rate < large_share for rate in other_rates)
+    return len(slow_rates) + len(other_rates) - idle_replicas if idle_replicas else None
 
 
 def measure_startup(pods: Sequence[ManagedPod]) -> float | None:
@@ -322,7 +338,9 @@ class Autoscaler:
         if len(healthy) in (0, len(polls)):
             return sample
         of_healthy = compute_sample(healthy, spec, now)
-        return replace(sample, backlog=of_healthy.backlog, is_slow=of_healthy.is_slow)
+        return replace(
+            sample, backlog=of_healthy.backlog, is_slow=of_healthy.is_slow, reached_replicas=of_healthy.reached_replicas
+        )
 
     def _decide(
         self,
@@ -352,6 +370,9 @@ class Autoscaler:
             scale, cause = limit_replicas(current, settings), "the limits in spec.autoscaling apply"
         if state.failures >= _FAILURES_TO_REPORT:
             return scale, cause, "NoLoadData", "a ready pod does not report its load, so no capacity is released"
+        if state.history.is_skewed:
+            message = "most requests reach only some replicas and overload them, so another replica would not help"
+            return scale, cause, "UnevenTraffic", message
         if not scale.idle and state.history.demand > options.get_capacity(scale):
             message = f"the demand exceeds the {options.get_capacity(scale):,.0f} {_get_unit(spec)} of {scale}"
             if state.history.gateway_replicas > scale.replicas:

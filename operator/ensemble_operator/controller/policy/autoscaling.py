@@ -27,6 +27,11 @@ _SLOW_SAMPLES = 3
 _EFFICIENCY_STEP, _MIN_EFFICIENCY, _RECOVERY_SECONDS = 0.85, 0.25, 7200.0
 _REBALANCE_SECONDS = 40.0
 """Time after a change until persistent connections have spread over the replicas."""
+_SKEWED_SAMPLES = 3
+"""The surplus of skewed over even samples from which traffic counts as skewed."""
+_MAX_SKEWED_SAMPLES = 5
+"""The limit of that surplus. It bridges the samples in which a connection changes its replica."""
+_BELOW_CAPACITY = 0.99
 _NOISE_SIGMAS = 2.0
 _SIZE_WINDOWS = 4
 """The replica size follows the peak demand of this many stabilization windows, because a change replaces all pods."""
@@ -82,6 +87,8 @@ class LoadSample:
     """The standard deviation of `rate` under Poisson arrivals. The goodput already allows for that much variation."""
     gateway_load: float = 0.0
     """The cores that a replica uses for each of its gateways, summed over the replicas that report them."""
+    reached_replicas: int | None = None
+    """If the traffic is skewed, the replicas that get a large share. One of them is slow, beside others that idle."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +120,9 @@ class LoadHistory:
     """The fraction of their predicted goodput that the replicas achieve."""
     gateway_loads: tuple[tuple[float, float], ...] = ()
     """Like `rates`, for `LoadSample.gateway_load`."""
+    skewed_samples: int = 0
+    reached_replicas: int = 0
+    """That of the last skewed sample."""
 
     @classmethod
     def start(cls, now: float, settings: Autoscaling) -> LoadHistory:
@@ -122,6 +132,11 @@ class LoadHistory:
     def hold(self, now: float, settings: Autoscaling) -> LoadHistory:
         """Return the history after a round in which the load of some replicas is unknown."""
         return replace(self, hold_until=now + max(settings.scale_down_seconds, POLL_SECONDS))
+
+    @property
+    def is_skewed(self) -> bool:
+        """Whether the traffic stays on a few replicas, so that it would not reach another one."""
+        return self.skewed_samples >= _SKEWED_SAMPLES
 
     @property
     def demand(self) -> float:
@@ -147,7 +162,13 @@ def observe(
     A replica that is ordered now serves only after `startup_seconds`. The demand therefore includes the rise that the
     load has recently shown within that time, whether as a trend or as bursts.
     """
-    now, rate, window = sample.time, sample.rate, settings.scale_down_seconds
+    unsettled_at = history.unsettled_at if options.is_settled else sample.time
+    has_rebalanced = sample.time - unsettled_at >= _REBALANCE_SECONDS
+    if has_rebalanced:
+        history = _observe_skew(history, sample)
+    useful_demand = _compute_useful_demand(history, options)
+
+    now, rate, window = sample.time, min(sample.rate, useful_demand), settings.scale_down_seconds
     elapsed = now - history.time if history.rate is not None else math.inf
 
     def average(mean: float, value: float, seconds: float) -> float:
@@ -160,13 +181,13 @@ def observe(
     trend = average(history.trend, rate - lagged, _TREND_STARTUPS * startup_seconds)
     rates = _push_maximum(history.rates, now, rate, window)
     expected = min(max(level, lagged + math.sqrt(variance)) + max(0.0, trend), _MAX_HEADROOM * rates[0][1])
-    demand = max(expected, certain + sample.backlog / _DRAIN_SECONDS)
+    demand = min(max(expected, certain + sample.backlog / _DRAIN_SECONDS), useful_demand)
 
-    # Replicas that stay slow at a rate that they should sustain have optimistic profiles, or uneven traffic.
-    unsettled_at = history.unsettled_at if options.is_settled else now
+    # Replicas that stay slow at a rate that they should sustain have optimistic profiles, unless traffic is skewed.
     efficiency, capacity = average(history.efficiency, 1.0, _RECOVERY_SECONDS), options.get_capacity(options.scale)
-    is_unexplained = sample.is_slow and not options.scale.idle and 0 < demand <= efficiency * capacity
-    slow_samples = history.slow_samples + 1 if is_unexplained and now - unsettled_at >= _REBALANCE_SECONDS else 0
+    is_even = sample.reached_replicas is None and not history.is_skewed
+    is_unexplained = sample.is_slow and is_even and not options.scale.idle and 0 < demand <= efficiency * capacity
+    slow_samples = history.slow_samples + 1 if is_unexplained and has_rebalanced else 0
     if slow_samples >= _SLOW_SAMPLES:
         efficiency, slow_samples = max(_MIN_EFFICIENCY, _EFFICIENCY_STEP * demand / capacity), 0
 
@@ -187,7 +208,28 @@ def observe(
         slow_samples=slow_samples,
         efficiency=efficiency,
         gateway_loads=_push_maximum(history.gateway_loads, now, sample.gateway_load, window),
+        skewed_samples=history.skewed_samples,
+        reached_replicas=history.reached_replicas,
     )
+
+
+def _observe_skew(history: LoadHistory, sample: LoadSample) -> LoadHistory:
+    if sample.reached_replicas is not None:
+        samples = min(history.skewed_samples + 1, _MAX_SKEWED_SAMPLES)
+        return replace(history, skewed_samples=samples, reached_replicas=sample.reached_replicas)
+    return replace(history, skewed_samples=history.skewed_samples - 1) if history.skewed_samples else history
+
+
+def _compute_useful_demand(history: LoadHistory, options: ScalingOptions) -> float:
+    """Return the highest demand for which replicas would get traffic.
+
+    With a skew, one replica beyond those that it reaches stays. That one shows whether the skew has ended.
+    """
+    if not history.is_skewed or options.scale.idle:
+        return math.inf
+    replicas = min(options.scale.replicas, history.reached_replicas + 1)
+    capacity = options.get_capacity(replace(options.scale, replicas=replicas))
+    return _BELOW_CAPACITY * history.efficiency * capacity or math.inf
 
 
 def limit_to_gateways(options: ScalingOptions, history: LoadHistory) -> ScalingOptions:
