@@ -55,6 +55,8 @@ class FaultReason(StrEnum):
     """Why an ensemble avoids a node."""
 
     DEVICE_FAILURE = "DeviceFailure"
+    START_ERROR = "StartError"
+    POD_NOT_READY = "PodNotReady"
     SLOW_REPLICA = "SlowReplica"
 
 
@@ -119,7 +121,7 @@ class AvoidedNode(Schema):
     """A node on which a pod of the ensemble did not work."""
 
     node: Text = Field(description="Name of the node.")
-    reason: Text = Field(description=f"{' or '.join(FaultReason)}.")
+    reason: Text = Field(description=f"One of {', '.join(FaultReason)}.")
 
 
 class SeenInventory(Schema):

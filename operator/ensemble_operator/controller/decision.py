@@ -52,6 +52,8 @@ _MIN_RELATIVE_CHANGE = 0.2
 _NOISE_SIGMAS = 8.0
 """Noise threshold in standard deviations. It is wide because both ratios are samples and a request's rows correlate."""
 _V = TypeVar("_V")
+QUEUED = "?"
+"""Stands in for a node name, and means that a queue such as Kueue has not admitted one of the ensemble's pods."""
 
 ProfileKey = tuple[str, str, str, Partition | None]
 """Model digest (its URI if unknown), device type, precision, and for a device pair the partition objective."""
@@ -59,15 +61,19 @@ ProfileKey = tuple[str, str, str, Partition | None]
 
 @dataclass(frozen=True, slots=True)
 class NodeFault:
-    """The reason why a pod did not work on a node."""
+    """The reason why an ensemble's next pods try a node last."""
 
-    reason: FaultReason
+    reason: FaultReason | None
+    """Set if the node is the likely cause. The status then names it, and no ensemble's optional move lands there."""
     message: str
-    pod: str
-    """The UID of that pod."""
-    pod_revision: PodRevision
-    should_replace: bool = False
-    """Whether that pod still serves, and is to get a successor on other devices."""
+    pod_revision: PodRevision = field(default=PodRevision(""))
+    """The revision of the last pod with the fault. A profiling pod has none."""
+    is_rejection: bool = False
+    """Whether that pod was not admitted, so that it has never run there."""
+    pods: frozenset[str] = frozenset()
+    """The UIDs of the pods with the fault that still exist."""
+    pods_to_replace: frozenset[str] = frozenset()
+    """Those that still serve, and are to get a successor on other devices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,10 +95,10 @@ class ClusterState:
     """The data of the static inventory's ConfigMap, if one is configured."""
     profiling_failures: Mapping[ObjectKey, str] = field(default_factory=dict)
     """The last error of each profiling pod that is in backoff."""
-    rejections: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    """By ensemble UID and node, the reason why the node rejected a pod."""
     node_faults: Mapping[tuple[str, str], NodeFault] = field(default_factory=dict)
-    """By ensemble UID and node."""
+    """By ensemble UID and node. A pool's wildcard or `QUEUED` may stand in for the node."""
+    rejected_surges: frozenset[str] = frozenset()
+    """UIDs of the ensembles for which the API server has recently rejected an additional pod."""
     preemption_failures: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """By ensemble UID and victim ensemble, the error of a preemption that is in backoff."""
     reached: Mapping[str, StageRatios] = field(default_factory=dict)
@@ -121,7 +127,6 @@ class ClusterIndex:
         """By namespace and name."""
         self.volumes = {(volume.namespace, volume.claim): volume for volume in state.volumes.values()}
         """By namespace and name of the bound claim."""
-        self.rejections = _nest(state.rejections)
         self.node_faults = _nest(state.node_faults)
         self.preemption_failures = _nest(state.preemption_failures)
         self.profiling_failures = _nest(state.profiling_failures)
@@ -276,6 +281,16 @@ class Victim:
     uid: str
     evict: bool
     """Whether to use the Eviction API, which honours PodDisruptionBudgets."""
+    is_outranked: bool = True
+    """Whether the preemptor has a higher priority. Otherwise it only reclaims a surplus, and must leave no gap."""
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """The reason and the message of an Event about something that the scheduler has just decided."""
+
+    reason: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,6 +355,8 @@ class RolloutDecision:
     pending: PendingSpec | None = None
     """The desired spec, while it is valid and waits."""
     rollback: Rollback | None = None
+    wakes_with: VersionId | None = None
+    """If the desired spec has never served and the ensemble was scaled to zero, the version that starts first."""
     runtime: Runtime | None = None
     """The runtime of `pod_revision`. Plans do not depend on it, so `compute_changes` adds it."""
 
@@ -407,6 +424,12 @@ class PlacementDecision:
     """The reason why a replica that may share a GPU has its own devices, or stays on an overloaded GPU."""
     warm_nodes: frozenset[str] = frozenset()
     """At zero replicas, the nodes on which it last served."""
+    notices: tuple[Notice, ...] = ()
+
+    @property
+    def suspect_nodes(self) -> dict[str, FaultReason]:
+        """The nodes that are the likely cause of their fault, in the order of their names."""
+        return {node: fault.reason for node, fault in sorted(self.node_faults.items()) if fault.reason is not None}
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.kube.resources import BY_KIND, CLAIMS, PODS, TEMPLATES
+from ensemble_operator.controller.rollout.availability import would_leave_gap
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.request import ALL_VICTIMS
 from ensemble_operator.manifests.objects import Object
@@ -50,7 +51,7 @@ class Preemptor:
 
         `build_objects` returns the preemptor's pods with their dependencies, or raises `EnsembleError`.
         """
-        if not budget.take(len(nomination.victims)):
+        if self._would_reclaim_last_replica(nomination.victims) or not budget.take(len(nomination.victims)):
             return
         preemptor = f"{record.namespace}/{record.name}"
         victim: Victim | None = None
@@ -68,6 +69,15 @@ class Preemptor:
             logger.warning("preemption postponed: %s", error, extra={"ensemble": preemptor})
             key = record.uid, victim.ensemble if victim else ALL_VICTIMS
             self.backoff.record_failure(key, _describe_failure(victim, error), time.monotonic())
+
+    def _would_reclaim_last_replica(self, victims: Sequence[Victim]) -> bool:
+        """Return whether a surplus is no longer one, because its siblings have stopped since the nomination."""
+        reclaimed = {victim.uid for victim in victims if not victim.is_outranked}
+        if not reclaimed:
+            return False
+        pods = self._cache.list_managed_pods().values()
+        owners = {pod.owner for pod in pods if pod.uid in reclaimed}
+        return any(would_leave_gap((pod for pod in pods if pod.owner == owner), reclaimed) for owner in owners)
 
     def _list_new_objects(self, objects: Sequence[Object], plan: Plan, settings: PodSettings) -> list[Object]:
         """Return what the API server must admit before a replica runs. A DRA quota applies to claims, not to pods."""
@@ -106,4 +116,4 @@ def _describe_failure(victim: Victim | None, error: EnsembleError) -> str:
     if victim is None:
         return f"preemption is postponed because the new pod would be rejected: {error}"
     status = error.status if isinstance(error, KubeError) else 0
-    return f"the eviction of a lower-priority pod was denied (HTTP {status}), usually by a PodDisruptionBudget"
+    return f"the eviction of another ensemble's pod was denied (HTTP {status}), usually by a PodDisruptionBudget"

@@ -21,7 +21,7 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import KubeError
-from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord
+from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord, is_pull_error
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
 from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, apply_runtime
@@ -181,7 +181,7 @@ class ProfilingManager:
         existing = {
             pod_key: pod
             for pod_key, pod in cache.list_managed_pods().items()
-            if pod.labels.get(labels.COMPONENT) == labels.PROFILER and pod_key[0] not in foreign_namespaces
+            if pod.is_profiler and pod_key[0] not in foreign_namespaces
         }
         wanted, apply = self._desired_pods(waiting, existing, cache, settings, now)
         moved = _list_moved_pods(waiting)
@@ -190,10 +190,12 @@ class ProfilingManager:
         delete: list[ProfilingDeletion] = []
         for pod_key, pod in sorted(existing.items()):
             is_lost = _is_lost(pod, nodes)
-            if is_lost or (pod_key in moved and not pod.node):
-                delete += _delete_with_template(cache, pod_key, pod, lost=is_lost)
-                continue
-            if pod.deleting:
+            has_started = bool(pod.node) and (pod.done or pod.problem is None)
+            must_leave = is_lost or (pod_key in moved and not has_started)
+            if must_leave:
+                delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid, lost=is_lost))
+            if must_leave or pod.deleting:
+                delete += _delete_template(cache, pod_key)
                 continue
             if pod.done:
                 store += [
@@ -217,9 +219,11 @@ class ProfilingManager:
         wanted: dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]] = {}
         apply: list[Object] = []
         for one in waiting:
+            # One pod is enough to find out when the image can be pulled. The others would only hold devices.
+            without_image = [missing for missing in one.profiling.missing if _waits_for_image(missing)]
             for missing in (*one.profiling.missing, *one.profiling.background):
                 pod_key = (one.record.namespace, missing.pod)
-                if pod_key in wanted or missing.last_error is not None:
+                if pod_key in wanted or missing.last_error is not None or missing in without_image[1:]:
                     continue
                 if missing in one.profiling.background and self._is_postponed(pod_key, existing.get(pod_key), now):
                     continue
@@ -287,14 +291,14 @@ def _list_moved_pods(waiting: Iterable[ProfilingRequest]) -> set[ObjectKey]:
     }
 
 
-def _delete_with_template(
-    cache: ObjectCache, key: ObjectKey, pod: ManagedPod, *, lost: bool
-) -> list[ProfilingDeletion]:
-    """Delete a pod that is to run on another node. Its claim template is immutable, and names a device of this one."""
-    deletions = [ProfilingDeletion(PODS, *key, pod.uid, lost=lost)]
-    if (template := cache.get(TEMPLATES, *key)) is not None:
-        deletions.append(ProfilingDeletion(TEMPLATES, *key, template.uid))
-    return deletions
+def _waits_for_image(missing: MissingProfile) -> bool:
+    return not missing.is_transform and is_pull_error(missing.problem)
+
+
+def _delete_template(cache: ObjectCache, key: ObjectKey) -> list[ProfilingDeletion]:
+    """Delete the claim template of a pod that may next run on another node. It is immutable, and names a device."""
+    template = cache.get(TEMPLATES, *key)
+    return [] if template is None else [ProfilingDeletion(TEMPLATES, *key, template.uid)]
 
 
 def _list_unused_objects(

@@ -27,7 +27,7 @@ from ensemble_operator.controller.reconcile.cycle import CycleRunner
 from ensemble_operator.controller.reconcile.memory import Memory
 from ensemble_operator.controller.reconcile.scope import Scope
 from ensemble_operator.controller.rollout.in_place import PodReport
-from ensemble_operator.controller.scheduler.rejections import NodeRejections
+from ensemble_operator.controller.scheduler.node_faults import NodeFaults
 from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
@@ -73,7 +73,7 @@ class Reconciler:
             now=lambda: datetime.now(UTC),
         )
         self._scope = Scope(sources, scopes or dict.fromkeys(sources, (settings.namespace,)), elections)
-        self._memory = Memory(NodeRejections(settings.node_patience_seconds))
+        self._memory = Memory(NodeFaults(settings.node_patience_seconds))
         self._cycles = CycleRunner(self._context, self._scope, self._memory, worker)
         metrics.export_usage(lambda: self._memory.compute_fleet_usage(time.monotonic()))
         self._beat = beat

@@ -41,8 +41,10 @@ def test_unchanged_mapping_has_an_empty_delta(state):
 
 
 def test_only_changed_entries_are_sent_and_others_keep_their_identity():
-    before = ClusterState(reached={"a": (1.0, 0.5), "b": (1.0,)}, rejections={("a", "node"): "full"})
-    now = ClusterState(reached={"a": (1.0, 0.5), "c": (1.0,)}, rejections=dict(before.rejections), pool_shapes="{}")
+    before = ClusterState(reached={"a": (1.0, 0.5), "b": (1.0,)}, profiling_failures={("a", "pod"): "full"})
+    now = ClusterState(
+        reached={"a": (1.0, 0.5), "c": (1.0,)}, profiling_failures=dict(before.profiling_failures), pool_shapes="{}"
+    )
 
     changes = diff_fields(before, now)
     patched = patch_fields(before, changes)

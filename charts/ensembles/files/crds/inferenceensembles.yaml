@@ -3503,7 +3503,7 @@ spec:
                       maxLength: 1024
                       type: string
                     reason:
-                      description: DeviceFailure or SlowReplica.
+                      description: One of DeviceFailure, StartError, PodNotReady, SlowReplica.
                       maxLength: 1024
                       type: string
                   required:

@@ -61,8 +61,10 @@ URI = "ensembles.dev/uri"
 """Annotation of a ModelProfile: the URI of the profiled file. It resolves the digest of unpinned members."""
 logger = logging.getLogger(__name__)
 Body = Mapping[str, Any]
-_SIGNAL_EXIT_CODE = 128
-"""Exit codes from this value on mean that a signal killed the process."""
+_START_ERROR_EXIT_CODE = 128
+"""The exit code of a container that could not be started. Higher ones mean that a signal killed the process."""
+_START_ERRORS = ("CreateContainerError", "RunContainerError", "StartError", "ContainerCannotRun")
+_PULL_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 _ERROR_PREFIX = "ensemble-runtime: "
 """Prefix of the line in which the runtime reports a fatal error."""
 _STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
@@ -185,6 +187,10 @@ class ContainerExit:
     exit_code: int
     message: str
 
+    @property
+    def is_start_error(self) -> bool:
+        return self.exit_code == _START_ERROR_EXIT_CODE
+
 
 @dataclass(frozen=True, slots=True)
 class ManagedPod:
@@ -229,6 +235,34 @@ class ManagedPod:
     """The image of the runtime container."""
     device_failures: int = 0
     """The number of exits of the runtime, if it is down and last exited because a device was unavailable."""
+    is_backing_off: bool = False
+    """Whether one of its containers waits for the kubelet's next attempt to pull, create or restart it."""
+
+    @property
+    def reason(self) -> str:
+        """The Kubernetes reason in `problem`, or an empty string."""
+        return (self.problem or "").partition(":")[0]
+
+    @property
+    def cannot_pull(self) -> bool:
+        """Whether it waits for an image that the kubelet has failed to pull."""
+        return is_pull_error(self.problem)
+
+    @property
+    def has_start_error(self) -> bool:
+        """Whether the container runtime has failed to create or start one of its containers."""
+        if self.problem is None:
+            return False
+        return self.reason in _START_ERRORS or (self.ended is not None and self.ended.is_start_error)
+
+    @property
+    def has_node_error(self) -> bool:
+        """Whether it has an error that usually comes from its node."""
+        return self.device_failures > 0 or self.has_start_error
+
+    @property
+    def is_profiler(self) -> bool:
+        return self.labels.get(COMPONENT) == labels.PROFILER
 
     @property
     def runtime(self) -> Runtime | None:
@@ -440,11 +474,17 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         tls=runtime.get("readinessProbe", {}).get("httpGet", {}).get("scheme") == "HTTPS",
         image=runtime.get("image", ""),
         device_failures=_count_device_failures(containers),
+        is_backing_off=any(map(_is_backing_off, containers)),
         has_claim_template=any(claim.get("resourceClaimTemplateName") == meta["name"] for claim in claims),
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
         ),
     )
+
+
+def _is_backing_off(container: Body) -> bool:
+    waiting = (container.get("state") or {}).get("waiting") or {}
+    return waiting.get("reason") not in (None, *_STARTUP_REASONS)
 
 
 def _count_device_failures(containers: list[Body]) -> int:
@@ -490,7 +530,7 @@ def _container_problem(container: Body) -> str | None:
     waiting, end = state.get("waiting") or {}, state.get("terminated") or {}
     if not end and not container.get("started"):
         end = (container.get("lastState") or {}).get("terminated") or {}
-    pending = waiting.get("reason") not in (None, *_STARTUP_REASONS)
+    pending = _is_backing_off(container)
     if not end.get("exitCode"):
         return _format_reason(waiting) if pending else None
     reason = (waiting if pending else end).get("reason") or "Error"
@@ -508,7 +548,8 @@ def _describe_exit(container: Body, end: Body, reason: str) -> str:
         return _format_reason({"reason": RUNTIME_TOO_OLD, "message": details})
     text = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
-    if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit
+    was_killed = end["exitCode"] > _START_ERROR_EXIT_CODE  # the last log line then does not explain the exit
+    if lines and not was_killed:
         # Progress goes to another stream and may follow the error line.
         text += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
     return _format_reason({"reason": reason, "message": text})
@@ -611,6 +652,11 @@ def describe_gated_pods(pods: Mapping[str, ManagedPod]) -> str | None:
     """Describe how many pods have a scheduling gate (e.g. Kueue's), or return None."""
     count = sum(is_gated(pod) for pod in pods.values())
     return f"{count} of {len(pods)} pods have a scheduling gate" if count else None
+
+
+def is_pull_error(problem: str | None) -> bool:
+    """Return whether a pod's problem is that its image cannot be pulled."""
+    return problem is not None and problem.startswith(_PULL_ERRORS)
 
 
 def is_gated(pod: ManagedPod) -> bool:

@@ -132,8 +132,7 @@ class CycleRunner:
         """Return the earliest deadline that the last cycle may not have handled, or infinity. It may have passed."""
         deadlines = (progress.due for progress in self._memory.ensembles.values() if progress.due > self._started)
         retries = (backoff.next_due() for backoff in self._list_backoffs())
-        avoidance = min(self._memory.rejections.next_due(), self._memory.faults.next_due(self._started))
-        return min(avoidance, *retries, *deadlines)
+        return min(self._memory.faults.next_due(), *retries, *deadlines)
 
     def _list_backoffs(self) -> tuple[Backoff[Any], ...]:
         return (
@@ -144,7 +143,7 @@ class CycleRunner:
             self._preemptor.backoff,
             self._claims.backoff,
             self._upgrader.backoff,
-            self._memory.slow_replicas.avoidance,
+            self._memory.rejected_surges,
             self._memory.slow_replicas.replacements,
         )
 
@@ -170,15 +169,15 @@ class CycleRunner:
             claims=records(resources.CLAIMS),
             static_inventory=self._inventory.read_static_inventory(),
             profiling_failures=self._profiling.backoff.active_errors(now),
-            rejections=memory.rejections.update(owned, now),
-            node_faults=memory.slow_replicas.update(owned, now) | memory.faults.update(owned, now),
+            node_faults=memory.faults.update(owned, now, memory.slow_replicas.list_symptoms(owned, now)),
+            rejected_surges=memory.list_rejected_surges(ensembles.values(), now),
             stuck_pods=frozenset().union(*(progress.stuck_pods for progress in memory.ensembles.values())),
             reached={
                 uid: progress.stats.reached for uid, progress in memory.ensembles.items() if progress.stats.reached
             },
             scale_targets={uid: report.target for uid, report in memory.scaling.items() if report.target is not None},
             traffic={uid: report.rate for uid, report in memory.scaling.items() if report.rate is not None},
-            peak_rates=memory.list_peak_rates(),
+            peak_rates=memory.list_peak_rates(now),
             pool_shapes=self._inventory.read_pool_shapes(),
         )
 
@@ -230,8 +229,7 @@ class CycleRunner:
         ended = {key: pod for key, pod in records(PODS).items() if pod.own is not None and pod.own.done}
         if ended:
             pods = _list_owned_pods(ended, records(ENSEMBLES).values())
-            self._memory.faults.record_failures(pods, time.monotonic())
-            self._memory.rejections.record_admission_failures(pods, time.monotonic())
+            self._memory.faults.observe_ended(pods, time.monotonic())
 
     def _list_profiling_requests(self, snapshot: EnsembleSnapshot) -> list[ProfilingRequest]:
         decision = snapshot.decision

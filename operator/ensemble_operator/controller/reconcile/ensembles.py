@@ -18,14 +18,18 @@ from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.reconcile.context import Context, run_bounded
 from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
 from ensemble_operator.controller.rollout.diff import Changes, compute_changes
-from ensemble_operator.controller.rollout.history import RejectedPod
+from ensemble_operator.controller.rollout.progress import RejectedPod, has_ready_head
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
+from ensemble_operator.controller.scheduler.symptoms import diagnose_overdue
 from ensemble_operator.controller.status.conditions import StatusInput
-from ensemble_operator.controller.status.events import StatusReporter
+from ensemble_operator.controller.status.events import Event, StatusReporter
+from ensemble_operator.manifests.revision import PodRevision
 
 logger = logging.getLogger(__name__)
 _APPLY_SECONDS = 2.0
 """Time limit per cycle for starting to reconcile further ensembles."""
+_PROFILING_REVISION = PodRevision("")
+"""Profiling pods have no revision, so any edit of the spec may have removed the cause of their faults."""
 _QUOTA_ERROR = "exceeded quota"
 """Substring of the API server's ResourceQuota error."""
 
@@ -46,7 +50,7 @@ class EnsembleSyncer:
         """Reconcile the ensembles that need it, the longest waiting first. Without a `budget`, nothing is deleted."""
         waiting = []
         for snapshot in snapshots:
-            self._memory.ensembles[snapshot.record.uid].snapshot = snapshot
+            self._memory.ensembles[snapshot.record.uid].record_snapshot(snapshot, time.monotonic())
             if self._needs_reconcile(snapshot):
                 waiting.append(snapshot)
         waiting.sort(key=lambda snapshot: self._memory.ensembles[snapshot.record.uid].reconciled_at)
@@ -102,14 +106,15 @@ class EnsembleSyncer:
         progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
         state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
-        self._record_missed_deadlines(snapshot, changes)
-        # The snapshot is newer than the scheduler's input, and the changes delete its failed pods.
-        self._memory.rejections.record_admission_failures(snapshot.existing.pods.values(), time.monotonic())
+        self._record_stuck_pods(snapshot, changes)
+        self._record_node_faults(snapshot, changes)
 
         result = await self.applier.apply(record, snapshot.existing, changes, budget, _log_fields(snapshot))
         state.rejected_pods = _find_rejected_pods(changes, result, state.rejected_pods, self._context.now())
-        if _is_surge_rejected(changes, result):
-            self._memory.rejections.block_surge(record.uid, str(result.creation_error), time.monotonic())
+        if _is_surge_rejected(snapshot, changes, result):
+            self._record_rejected_surge(record)
+        for notice in snapshot.decision.placement.notices:
+            await self.reporter.emit(record, Event("Normal", notice.reason, notice.message))
 
         status = StatusInput(
             record,
@@ -131,25 +136,53 @@ class EnsembleSyncer:
         state.reconciled = snapshot if is_settled else None
         state.due = min(progress_due, result.retry_at, status_due)
 
-    def _record_missed_deadlines(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
-        """Pass the pods that stay terminating or unready on to the scheduler's next cycle."""
-        uid = snapshot.record.uid
-        state = self._memory.ensembles[uid]
+    def _record_stuck_pods(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
+        """Pass the pods that stay terminating on to the scheduler's next cycle."""
+        state = self._memory.ensembles[snapshot.record.uid]
         stuck = frozenset(snapshot.existing.pods[name].uid for name in changes.stuck)
         if stuck != state.stuck_pods:
             state.stuck_pods = stuck
             self._context.trigger()
-        if changes.progress.suspect_pod is not None:
-            suspect = snapshot.existing.pods[changes.progress.suspect_pod]
-            self._memory.faults.record_failures([suspect], time.monotonic())
+
+    def _record_node_faults(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
+        """Record the nodes of failed and overdue pods, and drop the faults of revisions that were given up."""
+        faults = self._memory.faults
+        pods = snapshot.existing.pods
+        now = time.monotonic()
+        # The snapshot is newer than the scheduler's input, and the changes delete its failed pods.
+        faults.observe_ended(pods.values(), now)
+
+        has_changed = False
+        for name in changes.progress.overdue:
+            is_known_to_work = changes.proven or has_ready_head(pods, pods[name].revision)
+            symptom = diagnose_overdue(pods[name], is_known_to_work=is_known_to_work)
+            has_changed |= faults.observe(pods[name], symptom, now)
+
+        has_changed |= self._drop_outdated_faults(snapshot)
+        if has_changed:
             self._context.trigger()
-        if changes.unready is not None:
-            node = snapshot.existing.pods[changes.unready.name].node
-            self._memory.rejections.avoid_node(uid, node, changes.progress.late or "", time.monotonic())
-        # unproven revisions are rolled back instead
-        if changes.progress.late is not None and changes.steps.ready_replicas and changes.proven:
-            self._memory.rejections.block_surge(uid, changes.progress.late, time.monotonic())
-            self._context.trigger()
+
+    def _drop_outdated_faults(self, snapshot: EnsembleSnapshot) -> bool:
+        """Drop the faults that a spec which was given up may have caused, and return whether there were any."""
+        record = snapshot.record
+        state = self._memory.ensembles[record.uid]
+        was_edited = state.generation not in (0, record.generation)
+        state.generation = record.generation
+        nodes = snapshot.decision.placement.node_faults
+        if not nodes:
+            return False
+        revisions = {stored.pod_revision for stored in snapshot.existing.spec_revisions if stored.failure is None}
+        if snapshot.decision.rollout.pod_revision is not None:
+            revisions.add(snapshot.decision.rollout.pod_revision)
+        if not was_edited:
+            revisions.add(_PROFILING_REVISION)
+        return self._memory.faults.retain_revisions(record.uid, nodes, revisions)
+
+    def _record_rejected_surge(self, record: EnsembleRecord) -> None:
+        key = (record.uid, record.generation)
+        backoff = self._memory.rejected_surges
+        if not backoff.is_waiting(key, time.monotonic()):
+            backoff.record_failure(key, "", time.monotonic())
 
     async def _write_status(self, snapshot: EnsembleSnapshot, status: StatusInput) -> float:
         """Write the status unless that is in backoff. Return the time of the retry, or infinity after a success."""
@@ -192,10 +225,13 @@ def _find_rejected_pods(
     return {name: before.get(name, failure) for name in changes.steps.create if (PODS, name) in result.unwritten}
 
 
-def _is_surge_rejected(changes: Changes, result: ApplyResult) -> bool:
+def _is_surge_rejected(snapshot: EnsembleSnapshot, changes: Changes, result: ApplyResult) -> bool:
     """Return whether the API server has rejected an additional pod, so that the old one has to stop first."""
     error = result.creation_error
     if error is None:
+        return False
+    is_freeing_quota = any(pod.deleting and name not in changes.stuck for name, pod in snapshot.existing.pods.items())
+    if is_freeing_quota or changes.remove:
         return False
     exceeds_quota = error.status == FORBIDDEN and _QUOTA_ERROR in str(error)
     return exceeds_quota or (changes.evacuating and not error.is_transient)

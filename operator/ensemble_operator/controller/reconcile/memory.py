@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.metrics import FleetUsage
 from ensemble_operator.controller.reconcile.usage import compute_usage
 from ensemble_operator.controller.rollout.diff import ObservedObjects
-from ensemble_operator.controller.rollout.history import RejectedPod
 from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.rollout.progress import RejectedPod
 from ensemble_operator.controller.scheduler.node_faults import NodeFaults
-from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.scheduler.slow_replicas import PodLoad, SlowReplicas
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
 from ensemble_operator.inventory.prices import NodePrices
 
-_PEAK_SECONDS = 900.0
-"""The time in which a peak of the load decays to about a third."""
+_PEAK_SECONDS = 24 * 3600.0
+"""The time in which a peak of the load decays to about a third. A night or a weekend is no evidence of a low load."""
+_UNSEEN_PEAK_SECONDS = 3600.0
+"""The time for which the peak counts as unknown, if the ensemble served before this operator started."""
+_SURGE_BACKOFF_SECONDS = (120.0, 3600.0)
 _RATE_SECONDS = 150.0
 """The age at which polled rates count as unknown. Pods are polled at least once a minute."""
 
@@ -48,6 +51,8 @@ class EnsembleProgress:
     reconciled: EnsembleSnapshot | None = None
     """The snapshot that needs no further work before `due`."""
     reconciled_at: float = 0.0
+    generation: int = 0
+    """The generation of the last reconciliation."""
     due: float = math.inf
     """The monotonic time of the next progress deadline or retry."""
     stuck_pods: frozenset[str] = frozenset()
@@ -60,9 +65,16 @@ class EnsembleProgress:
     peak_rate: float | None = None
     """See `ClusterState.peak_rates`."""
     peak_at: float = 0.0
+    peak_known_at: float = -math.inf
     pod_rates: Mapping[str, float] = field(default_factory=dict)
     """The rows per second of each head pod in the last poll, by UID."""
     polled_at: float = 0.0
+
+    def record_snapshot(self, snapshot: EnsembleSnapshot, now: float) -> None:
+        """Store the latest snapshot."""
+        if self.snapshot is None and snapshot.existing.pods:
+            self.peak_known_at = now + _UNSEEN_PEAK_SECONDS
+        self.snapshot = snapshot
 
     def record_rate(self, rate: float, now: float) -> None:
         """Let the peak decay until `now`, and raise it to the present rate."""
@@ -75,8 +87,9 @@ class EnsembleProgress:
 class Memory:
     """The results of earlier cycles and of polling. The pollers replace their part at any time, also during a cycle."""
 
-    rejections: NodeRejections
-    faults: NodeFaults = field(default_factory=NodeFaults)
+    faults: NodeFaults
+    rejected_surges: Backoff[tuple[str, int]] = field(default_factory=lambda: Backoff(*_SURGE_BACKOFF_SECONDS))
+    """By ensemble UID and generation, so that the rejection of one change does not cost the next its surge."""
     slow_replicas: SlowReplicas = field(default_factory=SlowReplicas)
     ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
     """By UID."""
@@ -101,9 +114,20 @@ class Memory:
         has_faults_changed = len(loads) > 1 and self._compare_siblings(decision, loads, now)
         return has_faults_changed or (is_first_rate and progress.peak_rate is not None)
 
-    def list_peak_rates(self) -> dict[str, float]:
+    def list_peak_rates(self, now: float) -> dict[str, float]:
         """Return the value of `ClusterState.peak_rates`."""
-        return {uid: progress.peak_rate for uid, progress in self.ensembles.items() if progress.peak_rate is not None}
+        rates = {}
+        for uid, progress in self.ensembles.items():
+            if progress.peak_rate is not None and now >= progress.peak_known_at:
+                rates[uid] = progress.peak_rate
+        return rates
+
+    def list_rejected_surges(self, records: Iterable[EnsembleRecord], now: float) -> frozenset[str]:
+        """Return the value of `ClusterState.rejected_surges`."""
+        rejected = self.rejected_surges.active_errors(now)
+        if not rejected:
+            return frozenset()
+        return frozenset(record.uid for record in records if (record.uid, record.generation) in rejected)
 
     def compute_fleet_usage(self, now: float) -> FleetUsage:
         """Return the usage of all ensembles at the monotonic time `now`."""

@@ -45,6 +45,7 @@ class AdoptedPod:
     """For a head pod with transforms, their cores."""
     download_secrets: tuple[tuple[str, str], ...] = ()
     """The files that its sidecars download, each with its Secret."""
+    cannot_pull: bool = False
 
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
@@ -72,6 +73,7 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             version=VersionId(pod.annotations.get(labels.VERSION, pod.revision).partition(".")[0]),
             is_updatable=labels.UPDATE in pod.annotations,
             download_secrets=labels.parse_download_secrets(pod.annotations),
+            cannot_pull=pod.cannot_pull,
             transform=labels.parse_transform_cores(pod.annotations),
         )
     except ValueError:

@@ -26,19 +26,17 @@ from ensemble_operator.controller.kube.resources import (
     TEMPLATES,
     Resource,
 )
-from ensemble_operator.controller.rollout.history import (
-    HistoryUpdate,
+from ensemble_operator.controller.rollout.availability import keep_serving_replica
+from ensemble_operator.controller.rollout.history import HistoryUpdate, find_last_good, get_start_time, update_history
+from ensemble_operator.controller.rollout.in_place import PodReport, UpdateStep, next_update_step
+from ensemble_operator.controller.rollout.progress import (
     Progress,
     RejectedPod,
     check_creation,
-    check_device_failures,
     check_progress,
-    find_last_good,
-    get_start_time,
+    judge_new_revision,
     seconds_until_stuck,
-    update_history,
 )
-from ensemble_operator.controller.rollout.in_place import PodReport, UpdateStep, next_update_step
 from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, apply_runtime
 from ensemble_operator.controller.rollout.strategy import (
     DesiredPodSet,
@@ -120,8 +118,6 @@ class Changes:
     """The TLS settings and ports that the Service has after these changes."""
     stuck: frozenset[str] = frozenset()
     """Names of the pods that are still terminating after their deadline."""
-    unready: RunningPod | None = None
-    """The pod that is replaced because it stayed unready."""
     evacuating: bool = False
     """Whether evictions are blocked because a replacement for a replica on a draining node is starting."""
     due: float | None = None
@@ -214,9 +210,11 @@ def _compute_object_changes(
     strategy = _choose_strategy(rollout.strategy, decision)
     step = next_rollout_step(wanted, running, strategy, decision.shortage.stranded, decision.shortage.taken, limits)
     progress = check_progress(wanted, existing.pods, get_start_time(present) if present else None, timeout, now)
+    removals = step.delete
     if not proven:
-        progress = _check_new_revision(progress, decision, existing, step, timeout, now)
-    unready = _find_pod_to_replace(progress, running, existing) if proven else None
+        progress = _check_new_revision(progress, ensemble.spec, decision, existing, step, now)
+    elif (unready := _find_pod_to_replace(progress, running, existing)) is not None:
+        removals += (PodRemoval(unready, "it stayed unready past the deadline"),)
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
     try:
         replica_objects = _build_missing_objects(ensemble, record.uid, decision, wanted, step, existing, settings)
@@ -244,7 +242,7 @@ def _compute_object_changes(
     return Changes(
         apply=(*(body for body in map(with_digest, children) if _needs_apply(body, existing)), *token, *pods),
         traffic=route_traffic(existing.pods, exclusive),
-        remove=(*step.delete, *([PodRemoval(unready, "it stayed unready past the deadline")] if unready else ())),
+        remove=keep_serving_replica(removals, running, wanted, strategy, limits),
         delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=is_suspended)),
         history=history,
         steps=step,
@@ -252,21 +250,26 @@ def _compute_object_changes(
         proven=proven,
         serving=serving,
         stuck=stuck,
-        unready=unready,
         evacuating=bool(evacuated),
         due=_earliest(progress.due, patience, *terminating.values()),
     )
 
 
 def _check_new_revision(
-    progress: Progress, decision: Decision, existing: ObservedObjects, step: RolloutStep, timeout: float, now: datetime
+    progress: Progress,
+    spec: EnsembleSpec,
+    decision: Decision,
+    existing: ObservedObjects,
+    step: RolloutStep,
+    now: datetime,
 ) -> Progress:
     """Return the progress of a revision that has not served. It is rolled back if it is late."""
     if find_last_good(existing.spec_revisions) is not None:
-        progress = check_device_failures(progress, existing.pods, decision)
+        min_replicas = spec.replicas if spec.autoscaling is None else spec.autoscaling.min_replicas
+        progress = judge_new_revision(progress, existing.pods, decision, min_replicas)
     # The rollback brings back pods that the API server accepts.
     rejected = {name: existing.rejected_pods[name] for name in existing.rejected_pods.keys() & step.create}
-    return check_creation(progress, rejected, timeout, now)
+    return check_creation(progress, rejected, spec.rollout.progress_timeout_seconds, now)
 
 
 def _build_missing_objects(
@@ -514,8 +517,8 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
     """Convert a pod record for the rollout strategy."""
     devices = frozenset((d.node, d.name) for d in pod.devices if d.source != "manifest")
     fault = decision.placement.node_faults.get(pod.node)
-    has_failing_device = fault is not None and pod.device_failures > 0
-    is_slow = fault is not None and fault.should_replace and fault.pod == pod.uid
+    has_failed = fault is not None and not pod.ready and (pod.uid in fault.pods or pod.has_node_error)
+    is_slow = fault is not None and pod.uid in fault.pods_to_replace
     return RunningPod(
         name=name,
         uid=pod.uid,
@@ -528,7 +531,7 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
         deleting=pod.deleting,
         ended=pod.has_ended or pod.model_evicted,
         lost=pod.unhealthy or any(node in decision.placement.unavailable_nodes for node, _ in devices),
-        unhealthy=pod.unhealthy or has_failing_device,
+        unhealthy=pod.unhealthy or has_failed,
         placed=bool(pod.node),
         draining=is_slow or pod.node in decision.placement.draining_nodes,
         stuck=stuck,

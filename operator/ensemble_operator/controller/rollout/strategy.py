@@ -51,7 +51,7 @@ class RunningPod:
     ended: bool
     """Whether it will never run again: evicted, rejected by the kubelet, completed, or its model left the cache."""
     unhealthy: bool = False
-    """Whether one of its devices is unhealthy or fails. Until it is deleted, it uses up quota, or a healthy device."""
+    """Whether it has failed on its node, or a device is unhealthy. Until it is deleted, it uses up quota or devices."""
     lost: bool = False
     """Whether it lost its node or a device, so that replacing it is not a spec change."""
     placed: bool = True
@@ -313,7 +313,8 @@ class _StepBuilder:
         self._stop_old_pods(limit, budget=len(self._available) - (desired - limit))
         names = ", ".join(map(_join_names, self._must_stop))
         if self._strategy is not Strategy.RECREATE:
-            if is_surging:
+            only_failed_pods_stop = all(pod.unhealthy and not pod.ready for old in self._must_stop for pod in old)
+            if is_surging or only_failed_pods_stop:
                 return None
             if limit == 0:
                 self._blocked = "maxUnavailable is 0, and no spare device allows a surge"

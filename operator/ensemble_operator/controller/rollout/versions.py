@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -94,6 +94,28 @@ class VersionSelector:
         if isinstance(begun, Candidate):
             return self._offer_candidate(begun, good)
         return Selection(spec, self._build_rollout(digests, version, begun, good=good))
+
+    def defer_until_woken(self, selection: Selection, failed_revisions: Container[str]) -> Selection:
+        """Return the selection with the version to wake with, if the desired one has never served.
+
+        The wake ends when a pod of the last good version is ready or has failed. The change may be the remedy then.
+        """
+        stored = find_last_good(self.history)
+        is_scaled_to_zero = stored is not None and bool(stored.warm_nodes)
+        is_change = not selection.has_served or selection.rollout.candidate is not None
+        if not (is_scaled_to_zero and is_change) or selection.spec.mode is Mode.PLAN_ONLY:
+            return selection
+        good = self._restore(stored, selection.spec)
+        if good is None or good.record.pod_revision in failed_revisions:
+            return selection
+        for pod in self.pods:
+            is_starting = not pod.ready and (pod.healthy or not pod.bound)
+            if pod.serving and not (is_starting and pod.pod_revision == good.record.pod_revision):
+                return selection
+        desired = selection.rollout.pending or PendingSpec(selection.spec, selection.rollout.digests, RolloutState())
+        if selection.rollout.pod_revision is None or hash_version(desired.spec, desired.digests) == good.version:
+            return selection
+        return replace(selection, rollout=replace(selection.rollout, wakes_with=good.version))
 
     def find_breaking_change(self, spec: EnsembleSpec, spec_revision: SpecRevision | None) -> str | None:
         """Return how the desired spec would break the clients of the last good one, or None."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping
 
 from ensemble_operator.api.status import FaultReason
-from ensemble_operator.controller.decision import ClusterIndex, NodeFault
+from ensemble_operator.controller.decision import QUEUED, ClusterIndex, NodeFault
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.scheduler.demand import HeldDevices, find_held_devices
 from ensemble_operator.controller.scheduler.pod_index import PodIndex
-from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
 from ensemble_operator.controller.scheduler.request import Replica
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import make_pool_wildcard
@@ -18,68 +18,97 @@ from ensemble_operator.manifests.revision import PodRevision, SpecRevision
 
 def find_avoided_nodes(uid: str, cluster: ClusterIndex, pods: PodIndex, nodes: Iterable[Node]) -> frozenset[str]:
     """Return the nodes that have rejected one of an ensemble's pods, or on which one did not work."""
-    faulty = frozenset(cluster.node_faults.get(uid, ()))
-    rejected = cluster.rejections.get(uid)
-    if not rejected:
-        return faulty
+    faults = cluster.node_faults.get(uid)
+    if not faults:
+        return frozenset()
     # A pod for which kube-scheduler preempts others is Unschedulable until they have terminated.
-    uses = (cluster.state.pods[pods.keys[pod.uid]].use for pod in pods.by_owner[uid])
-    nominated = {node for use in uses if use is not None and use.nominated for node, _ in use.holds or ()}
-    return faulty | _expand_pools(frozenset(rejected) - {NO_SURGE, QUEUED} - nominated, nodes)
+    nominated: set[str] = set()
+    for pod in pods.by_owner[uid]:
+        use = cluster.state.pods[pods.keys[pod.uid]].use
+        if use is not None and use.nominated:
+            nominated.update(node for node, _ in use.holds or ())
+    avoided = {node for node, fault in faults.items() if not (fault.is_rejection and node in nominated)}
+    return _expand_pools(frozenset(avoided - {QUEUED}), nodes)
 
 
-def _expand_pools(rejected: frozenset[str], nodes: Iterable[Node]) -> frozenset[str]:
-    """Add the planned nodes of every pool that failed to scale up to the rejecting nodes."""
-    if not any(name.endswith("/*") for name in rejected):
-        return rejected
-    return rejected | {n.name for n in nodes if n.pool is not None and make_pool_wildcard(n.pool) in rejected}
+def _expand_pools(avoided: frozenset[str], nodes: Iterable[Node]) -> frozenset[str]:
+    """Add the planned nodes of every pool that failed to scale up."""
+    if not any(name.endswith("/*") for name in avoided):
+        return avoided
+    return avoided | {n.name for n in nodes if n.pool is not None and make_pool_wildcard(n.pool) in avoided}
+
+
+def find_suspect_nodes(cluster: ClusterIndex) -> frozenset[str]:
+    """Return the nodes that are the likely cause of a fault of any ensemble."""
+    return frozenset(node for (_, node), fault in cluster.state.node_faults.items() if fault.reason is not None)
+
+
+def find_broken_nodes(faults: Mapping[str, NodeFault]) -> frozenset[str]:
+    """Return the nodes that are the likely cause why an ensemble's pods do not become ready."""
+    return frozenset(node for node, fault in faults.items() if fault.reason not in (None, FaultReason.SLOW_REPLICA))
 
 
 def find_stuck_replicas(
-    held: Mapping[int, Replica], pods: Iterable[AdoptedPod], nodes: Container[str]
+    held: Mapping[int, Replica], pods: Iterable[AdoptedPod], nodes: Container[str], faults: Mapping[str, NodeFault]
 ) -> frozenset[int]:
-    """Return the replicas that are planned on one of these nodes, and have no ready pod there."""
+    """Return the replicas that are planned on one of these nodes, and have a failed pod or no ready one there."""
     if not nodes:
         return frozenset()
-    running = {(pod.replica, device.node) for pod in pods if pod.ready for device in pod.devices}
+    failed_uids = {uid for fault in faults.values() for uid in fault.pods}
+    running: set[tuple[int, str]] = set()
+    failed: set[tuple[int, str, str]] = set()
+    for pod in pods:
+        if pod.ready:
+            running.update((pod.replica, device.node) for device in pod.devices)
+        elif pod.serving and pod.uid in failed_uids:
+            failed.update((pod.replica, device.node, device.name) for device in pod.devices)
+
     stuck = set()
     for index, replica in held.items():
-        if any(device.node in nodes and (index, device.node) not in running for device in replica.devices):
-            stuck.add(index)
+        for device in replica.devices:
+            has_failed = (index, device.node, device.name) in failed
+            if device.node in nodes and (has_failed or (index, device.node) not in running):
+                stuck.add(index)
     return frozenset(stuck)
-
-
-def find_slow_replicas(
-    held: Mapping[int, Replica], pods: Iterable[AdoptedPod], faults: Mapping[str, NodeFault]
-) -> frozenset[int]:
-    """Return the replicas that are to be replaced, and are still planned on the devices of their slow pod."""
-    uids = {fault.pod for fault in faults.values() if fault.should_replace}
-    slow = set()
-    for pod in pods:
-        if pod.uid in uids and pod.replica in held:
-            planned = {(device.node, device.name) for device in held[pod.replica].devices}
-            if any((device.node, device.name) in planned for device in pod.devices):
-                slow.add(pod.replica)
-    return frozenset(slow)
 
 
 def cancel_failed_moves(
     holding: HeldDevices,
     pods: Collection[AdoptedPod],
-    faults: Mapping[str, NodeFault],
-    pod_revision: PodRevision,
-    spec_revision: SpecRevision,
+    stuck: Collection[int],
+    draining_nodes: frozenset[str],
+    revisions: tuple[PodRevision, SpecRevision],
 ) -> HeldDevices:
-    """Return each replica to its ready pods, if it was moving away from them to a node whose device fails."""
-    failing_nodes = {node for node, fault in faults.items() if fault.reason is FaultReason.DEVICE_FAILURE}
-    stuck = find_stuck_replicas(holding.replicas, pods, failing_nodes)
+    """Return each `stuck` replica to its ready pods, if they need no successor or its pool has failed to scale up.
+
+    Any other successor goes to another node, or stays until its deadline. Recreating it would restart that deadline.
+    """
     if not stuck:
         return holding
-    current = [pod for pod in pods if pod.serving and pod.replica in stuck and pod.pod_revision == pod_revision]
-    unready = {(pod.replica, pod.plan) for pod in current if not pod.ready}
-    ready = [pod for pod in current if (pod.replica, pod.plan) not in unready]
-    before = find_held_devices(
-        ready, None, pod_revision, spec_revision, prefer_ready=True, prefer_existing=True, replicas=()
+    ready = _list_ready_sets(pod for pod in pods if pod.serving and pod.replica in stuck)
+    before = find_held_devices(ready, None, *revisions, prefer_ready=True, replicas=())
+
+    cancelled = {}
+    for index, replica in before.replicas.items():
+        is_draining = any(device.node in draining_nodes for device in replica.devices)
+        is_optional = index in before.up_to_date and not is_draining
+        awaits_failed_pool = any(device.awaits for device in holding.replicas[index].devices)
+        if is_optional or awaits_failed_pool:
+            cancelled[index] = replica
+    return HeldDevices(
+        replicas={**holding.replicas, **cancelled},
+        outdated=holding.outdated | before.outdated.intersection(cancelled),
+        up_to_date=holding.up_to_date.difference(cancelled) | before.up_to_date.intersection(cancelled),
     )
-    up_to_date = holding.up_to_date.difference(before.replicas) | before.up_to_date
-    return HeldDevices({**holding.replicas, **before.replicas}, holding.outdated, up_to_date)
+
+
+def _list_ready_sets(pods: Iterable[AdoptedPod]) -> list[AdoptedPod]:
+    """Return the pods of the pod sets that are completely ready."""
+    pod_sets: dict[tuple[int, str, str], list[AdoptedPod]] = defaultdict(list)
+    for pod in pods:
+        pod_sets[pod.replica, pod.pod_revision, pod.plan].append(pod)
+    ready = []
+    for pod_set in pod_sets.values():
+        if all(pod.ready for pod in pod_set):
+            ready += pod_set
+    return ready

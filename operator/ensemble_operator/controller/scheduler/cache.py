@@ -18,7 +18,12 @@ from ensemble_operator.controller.rollout.adoption import AdoptedPod, adopt_pod
 from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Grant
-from ensemble_operator.controller.scheduler.demand import Demand, choose_replica_indices
+from ensemble_operator.controller.scheduler.demand import (
+    Demand,
+    choose_replica_indices,
+    find_replicas_of_pods,
+    is_served_by_others,
+)
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
 from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlacement, index_cells
 from ensemble_operator.inventory.builder import build_inventory
@@ -220,6 +225,8 @@ class EnsembleMemory:
     """The desired replicas, or None until they are recovered from the pods."""
     gpu_members: dict[int, frozenset[str]] | None = None
     """By replica, the members that last ran on GPUs, or None until they are recovered from the history."""
+    without_image: frozenset[int] = frozenset()
+    """See `Holdings.without_image`."""
     warm_nodes: frozenset[str] = frozenset()
     """The nodes on which it last served."""
     preemptor: str | None = None
@@ -236,6 +243,8 @@ class EnsembleMemory:
     def get_replica_indices(self, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
         """Return the indices of the desired replicas."""
         known = self.replica_indices
+        if known and is_served_by_others(known, pods):
+            known = None
         if known is None or len(known) != replicas:
             known = known if known is not None else frozenset(pod.replica for pod in pods if pod.serving)
             known = self.replica_indices = choose_replica_indices(replicas, known, pods)
@@ -272,6 +281,15 @@ class EnsembleMemory:
         now = {index: members for index, replica in replicas.items() if (members := _gpu_members(replica))}
         self.gpu_members = {index: known[index] for index in known.keys() - replicas.keys()} | now
         return self.gpu_members
+
+    def update_without_image(self, held: Mapping[int, Replica], pods: Collection[AdoptedPod]) -> frozenset[int]:
+        """Update `without_image`, and return it. A replica keeps that state from its eviction until its next pod."""
+        failing = {pod.uid for pod in pods if pod.cannot_pull}
+        if failing or self.without_image:
+            with_pods = find_replicas_of_pods(held, pods, {pod.uid for pod in pods})
+            without_pods = self.without_image.intersection(held) - with_pods
+            self.without_image = find_replicas_of_pods(held, pods, failing) | without_pods
+        return self.without_image
 
     def update_warm_nodes(self, pods: Iterable[AdoptedPod], history: Iterable[SpecRevisionRecord]) -> frozenset[str]:
         """Update `warm_nodes` from the ready pods, and return it. After a restart at zero, the `history` has them."""

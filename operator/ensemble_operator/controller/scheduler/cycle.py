@@ -17,6 +17,7 @@ from functools import partial
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Preemption
 from ensemble_operator.controller.decision import (
+    QUEUED,
     Blocker,
     BlockReason,
     ClusterIndex,
@@ -36,14 +37,16 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
+from ensemble_operator.controller.rollout.progress import NODES_TO_BLAME
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.rollout.versions import Selection, VersionSelector
-from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
+from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
 from ensemble_operator.controller.scheduler.avoidance import (
     cancel_failed_moves,
     find_avoided_nodes,
-    find_slow_replicas,
+    find_broken_nodes,
     find_stuck_replicas,
+    find_suspect_nodes,
 )
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.controller.scheduler.demand import (
@@ -55,6 +58,7 @@ from ensemble_operator.controller.scheduler.demand import (
     can_replan,
     find_held_devices,
     find_movable_replicas,
+    find_replicas_of_pods,
     find_runtime_release,
     find_scheduled_replicas,
     find_stage_ratios,
@@ -64,11 +68,14 @@ from ensemble_operator.controller.scheduler.demand import (
 )
 from ensemble_operator.controller.scheduler.draft import (
     NO_CAPACITY,
+    WAKING,
     Draft,
     Frozen,
+    cannot_wake,
     count_replicas,
     explain_lack_of_capacity,
     is_unproven,
+    should_wake_first,
 )
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.pod_index import PodIndex
@@ -76,6 +83,7 @@ from ensemble_operator.controller.scheduler.profiler_requests import (
     ProfilingDemand,
     apply_profiler_grants,
     list_profiler_requests,
+    list_running_profilers,
     list_uncollected_devices,
 )
 from ensemble_operator.controller.scheduler.profiles import (
@@ -93,12 +101,12 @@ from ensemble_operator.controller.scheduler.profiles import (
     should_wait_for_profiles,
 )
 from ensemble_operator.controller.scheduler.quota import compute_quota_left
-from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
     Holdings,
     Rank,
     Replica,
+    Surroundings,
     index_cells,
 )
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler, keep_scale
@@ -217,7 +225,16 @@ class _SchedulingCycle:
             return self._prepare_fallback(record, draft) or draft
         if decision.shortage.message is not None and is_unproven(draft):
             return self._prepare_fallback(record, draft.block_for_capacity(decision.shortage.message)) or draft
+        if should_wake_first(draft):
+            return self._prepare_wake(record, draft) or draft
         return draft
+
+    def _prepare_wake(self, record: EnsembleRecord, desired: Draft) -> Draft | None:
+        """Prepare the last good spec for a start from zero, or return None if it cannot be planned."""
+        # The desired spec lacks only optional profiles, which a blocker would make urgent.
+        blocked = desired.block(BlockReason.WAITING, WAKING).update(profiling=ProfilingDecision())
+        fallback = self._prepare_fallback(record, blocked)
+        return fallback and replace(fallback, deferred=desired)
 
     def _prepare(self, record: EnsembleRecord) -> Draft:
         """Prepare the desired spec."""
@@ -240,7 +257,9 @@ class _SchedulingCycle:
         selector = self._build_selector(record)
         if blocker := _check_against_served(selector, spec, hashes):
             return Draft(Decision()).block(blocker.reason, blocker.message)
-        selection = selector.select(spec, digests, hashes)
+        faults = self._cluster.node_faults.get(record.uid, {}).values()
+        failed_revisions = {fault.pod_revision for fault in faults if fault.pods and not fault.is_rejection}
+        selection = selector.defer_until_woken(selector.select(spec, digests, hashes), failed_revisions)
 
         # 3. Find its devices and profiles.
         outcome = Outcome.PLAN_ONLY if spec.mode is Mode.PLAN_ONLY else Outcome.SERVE
@@ -386,6 +405,8 @@ class _SchedulingCycle:
         offer = context.offer
         is_fallback = draft.decision.outcome is Outcome.FALL_BACK
         is_at_zero = demand.spec.replicas == 0 and demand.spec.autoscaling is None
+        if is_at_zero:
+            draft = draft.update(placement=replace(draft.decision.placement, warm_nodes=demand.warm_nodes))
         if is_at_zero and not is_fallback:
             return self._release_devices(draft, demand)
         kinds = list_planning_devices((d for replica in demand.held.values() for d in replica.devices), offer)
@@ -414,8 +435,7 @@ class _SchedulingCycle:
         memory.store_replicas(demand.spec_revision, {})
         memory.is_waiting = False
         memory.preemptor = ""
-        placement = replace(draft.decision.placement, warm_nodes=demand.warm_nodes)
-        return draft.update(placement=placement, shortage=Shortage())
+        return draft.update(shortage=Shortage())
 
     def _request_autoscaled(self, draft: Draft, demand: Demand, problem: Problem, offer: AvailableDevices) -> Draft:
         """Request the size and the number of replicas that the autoscaler chose."""
@@ -445,16 +465,28 @@ class _SchedulingCycle:
         requests = {key: draft.request for key, draft in drafts.items() if draft.request is not None}
         profiling = self._profiling_demands.values()
         taken = (*self._pods.held_devices, *list_uncollected_devices(profiling))
-        return allocate_rolling(requests, self._capacity, self._cache.solve, taken, list_profiler_requests(profiling))
+        profilers = list_profiler_requests(profiling)
+        surroundings = Surroundings(
+            running_profilers=list_running_profilers(profiling),
+            leaving=frozenset(self._pods.leaving_slots),
+            suspect_nodes=find_suspect_nodes(self._cluster),
+        )
+
+        def allocate_once(attempt: list[DeviceRequest], busy: tuple[Device, ...]) -> Allocation:
+            return allocate(attempt, self._capacity, self._cache.solve, busy, profilers, surroundings)
+
+        return allocate_rolling(requests, taken, allocate_once)
 
     def _fall_back_for_capacity(
         self, drafts: dict[ObjectKey, Draft], allocation: Allocation, frozen: Frozen
     ) -> tuple[dict[ObjectKey, Draft], Allocation, Frozen]:
-        """Allocate again, with the last good spec of each ensemble for which that keeps more replicas running."""
+        """Allocate again, with the other spec of each ensemble for which that keeps more replicas running."""
         fallbacks: dict[ObjectKey, Draft] = {}
         for key, draft in drafts.items():
             message = explain_lack_of_capacity(key, draft, allocation, frozen)
-            if message is not None:
+            if draft.deferred is not None and cannot_wake(draft, allocation):
+                fallbacks[key] = draft.deferred
+            elif message is not None:
                 record = self._cluster.state.ensembles[key]
                 fallback = self._prepare_fallback(record, draft.block_for_capacity(message))
                 if fallback is not None:
@@ -512,6 +544,8 @@ class _SchedulingCycle:
             starting=frozenset(demand.held) - demand.scheduled,
             gated=frozenset(demand.held.keys() - admitted if rank.is_queued else ()),
             rejected=demand.stuck,
+            broken=demand.broken,
+            without_image=self._cache.ensembles[uid].update_without_image(demand.held, pods),
             live_pods={(d.node, d.name): (self._pods.keys[p.uid][1], p.uid) for p in serving for d in p.devices},
             ready_pods=demand.ready_pods,
             pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
@@ -523,10 +557,10 @@ class _SchedulingCycle:
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
 
     def _build_rank(self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints) -> Rank:
-        # The ensemble takes a free device before that of a victim, who would then have been evicted for nothing.
-        faulty_nodes = self._cluster.node_faults.get(record.uid, ())
-        vacates_faulty_node = any(node in faulty_nodes for node in self._pods.vacating_nodes.get(record.uid, ()))
-        frees_device = vacates_faulty_node or record.uid in self._pods.exiting_profilers
+        faults = self._cluster.node_faults.get(record.uid, {})
+        wants_replicas = spec.mode is not Mode.PLAN_ONLY and (spec.replicas > 0 or spec.autoscaling is not None)
+        is_down = wants_replicas and not any(pod.serving and pod.ready for pod in self._pods.by_owner[record.uid])
+        fails_everywhere = sum(not fault.is_rejection for fault in faults.values()) >= NODES_TO_BLAME
         is_trusted = self._scheduler.trust_spec_priority
         return Rank(
             priority=spec.priority,
@@ -534,9 +568,11 @@ class _SchedulingCycle:
             priority_class=PriorityClass() if is_trusted else self._get_priority_class(spec),
             pod_priority=constraints.priority,
             created=record.created,
-            preempts=spec.preemption is Preemption.LOWER_PRIORITY and not frees_device,
+            preempts=spec.preemption is Preemption.LOWER_PRIORITY,
+            is_down=is_down,
+            reclaims=is_down and not fails_everywhere,
             preemption_failures=self._cluster.preemption_failures.get(record.uid, {}),
-            is_queued=QUEUED in self._cluster.rejections.get(record.uid, ()),
+            is_queued=QUEUED in faults,
         )
 
     def _get_priority_class(self, spec: EnsembleSpec) -> PriorityClass:
@@ -584,7 +620,7 @@ class _SchedulingCycle:
         else:
             replica_indices = self._scaler.get_indices(record.uid, pods)
 
-        no_surge = NO_SURGE in self._cluster.rejections.get(record.uid, ())
+        no_surge = record.uid in self._cluster.state.rejected_surges
         is_granted = memory.spec_revision == spec_revision and not (no_surge and pods)
         holding = find_held_devices(
             pods,
@@ -592,15 +628,15 @@ class _SchedulingCycle:
             pod_revision,
             spec_revision,
             prefer_ready=rollout.rollback is not None or no_surge or is_fallback,
-            prefer_existing=no_surge,
             replicas=() if context.is_profiling else replica_indices,  # running pods are not replaced while profiling
         )
         faults = self._cluster.node_faults.get(record.uid, {})
-        if faults:
-            holding = cancel_failed_moves(holding, pods, faults, pod_revision, spec_revision)
+        avoid = self._find_avoided_nodes(record.uid)
+        stuck = find_stuck_replicas(holding.replicas, pods, avoid, faults)
+        holding = cancel_failed_moves(holding, pods, stuck, self._draining, (pod_revision, spec_revision))
         held = self._drop_unusable(record.namespace, holding.replicas)
         recovered = {} if is_granted else held  # the cache already covers granted replicas
-        avoid = self._find_avoided_nodes(record.uid)
+        slow_pods = {uid for fault in faults.values() for uid in fault.pods_to_replace}
         seen = self._cluster.state.reached.get(record.uid, ())
         reached, ratios_drifted = find_stage_ratios(pods, spec_revision, held, seen)
         return Demand(
@@ -617,9 +653,10 @@ class _SchedulingCycle:
             up_to_date=holding.up_to_date,
             accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
-            stuck=find_stuck_replicas(held, pods, avoid),
+            stuck=find_stuck_replicas(held, pods, avoid, faults),
+            broken=find_stuck_replicas(held, pods, find_broken_nodes(faults), faults),
             warm_nodes=memory.update_warm_nodes(pods, self._cluster.spec_revisions.get(record.uid, ())),
-            slow=find_slow_replicas(held, pods, faults),
+            slow=find_replicas_of_pods(held, pods, slow_pods),
             injected=self._pods.injected[record.namespace],
             runtime_release=find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), pod_revision),
             reached=reached,
@@ -698,6 +735,7 @@ class _SchedulingCycle:
             gpu_members=memory.update_gpu_members({}) if demand.spec.devices.kinds is None else {},
             replaceable=grant.replaceable,
             sharing_note=grant.sharing_note,
+            notices=grant.notices,
         )
         is_waiting = grant.waiting is not None or draft.blocker is not None
         shortage = Shortage(
@@ -725,6 +763,7 @@ class _SchedulingCycle:
             rank=self._build_rank(record, spec, constraints),
             constraints=constraints,
             avoided_nodes=self._find_avoided_nodes(record.uid),
+            faults=self._cluster.node_faults.get(record.uid, {}),
             vacated=self._cache.ensembles[record.uid].vacated - self._pods.stuck_slots,
             injected=self._pods.injected[record.namespace],
             pods=self._cluster.managed_pods.get(record.namespace, {}),

@@ -16,15 +16,12 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisi
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
-from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
-from ensemble_operator.controller.scheduler.ledger import Ledger
-from ensemble_operator.controller.scheduler.placement import Solve
+from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
     Holdings,
     HostResources,
     MovePolicy,
-    ProfilerRequest,
     Rank,
     Replica,
     ReplicaDemand,
@@ -102,6 +99,8 @@ class Demand:
     """See `DeviceRequest.avoided_nodes`."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
+    broken: frozenset[int] = frozenset()
+    """See `Holdings.broken`."""
     warm_nodes: frozenset[str] = frozenset()
     """The nodes on which it last served."""
     slow: frozenset[int] = frozenset()
@@ -113,7 +112,7 @@ class Demand:
     ratios_drifted: bool = False
     """Whether the observed stage ratios have drifted from the planned ones."""
     no_surge: bool = False
-    """Whether surging is disabled because it recently failed."""
+    """Whether surging is disabled, because the API server has rejected an additional pod."""
     ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
     """See `Holdings.ready_pods`."""
     observed_rate: float | None = None
@@ -311,7 +310,7 @@ def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
     replaced = {index: replica for index, replica in held.items() if index in demand.outdated}
     up_to_date = request.holdings.up_to_date - demand.outdated
     holdings = replace(request.holdings, replicas=kept, replaced=replaced, up_to_date=up_to_date)
-    return replace(request, holdings=holdings, rank=replace(request.rank, preempts=False))
+    return replace(request, holdings=holdings, rank=replace(request.rank, preempts=False, reclaims=False))
 
 
 def leave_other_versions(
@@ -337,6 +336,12 @@ def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable
     return frozenset((*stay, *more))
 
 
+def is_served_by_others(indices: Container[int], pods: Iterable[AdoptedPod]) -> bool:
+    """Return whether only replicas that were scaled down are still ready. They must then become desired again."""
+    ready = {pod.replica for pod in pods if pod.serving and pod.ready}
+    return bool(ready) and not any(replica in indices for replica in ready)
+
+
 @dataclass(frozen=True, slots=True)
 class HeldDevices:
     """The devices that each replica holds."""
@@ -355,7 +360,6 @@ def find_held_devices(
     spec_revision: SpecRevision,
     *,
     prefer_ready: bool,
-    prefer_existing: bool,
     replicas: Container[int],
 ) -> HeldDevices:
     """Return the devices that each replica holds, by the last allocation or else by its pods.
@@ -365,7 +369,6 @@ def find_held_devices(
         pod_revision: The desired pod revision.
         spec_revision: The current spec revision.
         prefer_ready: Whether ready pod sets take precedence over newer ones, as in a rollback.
-        prefer_existing: Whether pod sets on existing nodes take precedence over those that wait for a scale-up.
         replicas: The replicas that fall back to their pods' devices if `granted` lacks them.
     """
     pods = tuple(pods)
@@ -379,7 +382,6 @@ def find_held_devices(
         identity, own = max(
             by_replica.items(),
             key=lambda one: (
-                not prefer_existing or all(not d.awaits for pod in one[1] for d in pod.devices),
                 one[0][0] == pod_revision,
                 prefer_ready and all(pod.ready for pod in one[1]),
                 max(pod.created for pod in one[1]),
@@ -393,6 +395,19 @@ def find_held_devices(
         elif all(pod.spec_revision in ("", spec_revision) for pod in own):
             up_to_date.add(replica)
     return HeldDevices(held, frozenset(outdated), frozenset(up_to_date))
+
+
+def find_replicas_of_pods(
+    held: Mapping[int, Replica], pods: Iterable[AdoptedPod], uids: Container[str]
+) -> frozenset[int]:
+    """Return the replicas that are still planned on the devices of one of the serving pods with these UIDs."""
+    replicas = set()
+    for pod in pods:
+        if pod.uid in uids and pod.serving and pod.replica in held:
+            planned = {(device.node, device.name) for device in held[pod.replica].devices}
+            if any((device.node, device.name) in planned for device in pod.devices):
+                replicas.add(pod.replica)
+    return frozenset(replicas)
 
 
 def find_stranded_replicas(
@@ -449,10 +464,8 @@ def _resolve_device(device: Device, actual_nodes: Mapping[str, str]) -> Device:
 
 def allocate_rolling(
     requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]],
-    capacity: Ledger,
-    solve: Solve,
     taken: Iterable[Device],
-    profilers: Sequence[ProfilerRequest],
+    allocate: Callable[[list[DeviceRequest], tuple[Device, ...]], Allocation],
 ) -> tuple[Allocation, dict[ObjectKey, Nomination | None]]:
     """Allocate devices, with surge for rollouts.
 
@@ -460,8 +473,8 @@ def allocate_rolling(
     keeps its devices.
 
     Args:
-        capacity: A ledger of the cluster with nothing allocated.
         taken: The devices of all the operator's pods.
+        allocate: Runs one allocation for some requests, given the devices that none of them holds.
 
     Returns:
         The allocation, and the frozen ensembles, each with the preemption that would help it.
@@ -479,7 +492,7 @@ def allocate_rolling(
             for key, (demand, request) in requests.items()
             if key not in frozen
         ]
-        allocation = allocate(attempt, capacity, solve, _busy_devices(attempt, managed), profilers)
+        allocation = allocate(attempt, _busy_devices(attempt, managed))
         unplaced = {
             key
             for key, (demand, request) in requests.items()

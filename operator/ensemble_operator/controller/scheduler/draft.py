@@ -13,6 +13,7 @@ from ensemble_operator.controller.scheduler.demand import Demand
 from ensemble_operator.controller.scheduler.request import DeviceRequest
 
 NO_CAPACITY = "no capacity for the new revision; the current one keeps serving"
+WAKING = "the last good revision wakes the ensemble, and the change then rolls out"
 
 Frozen = Mapping[ObjectKey, Nomination | None]
 """The ensembles whose new revision does not fit, each with the preemption that would help it."""
@@ -27,6 +28,8 @@ class Draft:
     """None if the spec is invalid or suspended."""
     request: tuple[Demand, DeviceRequest] | None = None
     """Set if it needs devices."""
+    deferred: Draft | None = None
+    """While the last good spec wakes the ensemble, the draft of the desired one. It starts if only it has devices."""
 
     def update(self, **fields: Any) -> Draft:
         """Return the draft with other fields of the decision."""
@@ -49,6 +52,20 @@ class Draft:
 def is_unproven(draft: Draft) -> bool:
     """Return whether a draft is to serve a spec that has not served yet."""
     return draft.decision.outcome is Outcome.SERVE and draft.selection is not None and not draft.selection.has_served
+
+
+def should_wake_first(draft: Draft) -> bool:
+    """Return whether a draft would start an ensemble from zero with a spec that has never served."""
+    wants_pods = draft.request is not None or bool(draft.decision.placement.plans)
+    return wants_pods and is_unproven(draft) and draft.decision.rollout.wakes_with is not None
+
+
+def cannot_wake(draft: Draft, allocation: Allocation) -> bool:
+    """Return whether the last good spec, which is to wake an ensemble, has no devices and awaits none."""
+    if draft.deferred is None or draft.request is None:
+        return False
+    grant = allocation.grants.get(draft.request[1].key)
+    return grant is None or (not grant.plans and grant.nomination is None)
 
 
 def explain_lack_of_capacity(key: ObjectKey, draft: Draft, allocation: Allocation, frozen: Frozen) -> str | None:

@@ -1,87 +1,203 @@
-"""Tracks the nodes on which an ensemble's pods start, but do not work.
+"""The one table of nodes that an ensemble's next pods try last.
 
-The evidence is a pod's own report, and a tenant's code can forge that. A fault therefore applies only to the ensemble
-of that pod. Like a rejection, it makes the node the last choice, and it expires.
+Whatever made a pod fail, miss its deadline or serve slowly, the table gets an entry for its ensemble and node.
+
+Invariants:
+
+- An entry is a preference. A pod that has no other node still goes there.
+- An entry lasts while its pod has the symptom, and for a backoff afterwards. It ends at once if that pod recovers, or
+  if its revision is rolled back.
+- The evidence is a pod's own report, which a tenant's code can forge. An entry therefore denies no other ensemble a
+  device. Only their optional moves skip the node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from ensemble_operator.api.status import FaultReason
-from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import NodeFault
 from ensemble_operator.controller.kube.records import ManagedPod
-from ensemble_operator.controller.rollout.history import NODES_TO_BLAME
-from ensemble_operator.manifests import labels
+from ensemble_operator.controller.rollout.progress import NODES_TO_BLAME
+from ensemble_operator.controller.scheduler.symptoms import Symptom, diagnose
 
-INITIAL_AVOIDANCE, MAX_AVOIDANCE = 1800.0, 4 * 3600.0
-_REPEATED_FAILURES = 2
-_MOVE_PAUSE_SECONDS = 300.0
-"""The delay of a move once several nodes have failed. The cause is then probably the ensemble itself."""
+_REJECTION_SECONDS = 120.0
+"""The first backoff after a rejection. The capacity of a node changes quickly."""
+_MAX_REJECTION_SECONDS = 3600.0
+_FAILURE_SECONDS = 1800.0
+_MAX_FAILURE_SECONDS = 4 * 3600.0
+_RETENTION_SECONDS = 600.0
+"""The time after the end of an entry in which another fault doubles its backoff."""
 
 FaultKey = tuple[str, str]
 """Ensemble UID and node name."""
 
 
+@dataclass(slots=True)
+class _Suspect:
+    """A pod with a symptom."""
+
+    pod: ManagedPod
+    symptom: Symptom
+    since: float
+    is_recorded: bool = False
+
+    @property
+    def due(self) -> float:
+        return self.since + self.symptom.wait
+
+    @property
+    def keys(self) -> list[FaultKey]:
+        return [(str(self.pod.owner), node) for node in self.symptom.nodes]
+
+
+@dataclass(slots=True)
+class _Entry:
+    fault: NodeFault
+    backoff: float
+    until: float
+
+
 class NodeFaults:
     """Faults by ensemble and node. Times are in seconds of a monotonic clock."""
 
-    def __init__(self) -> None:
-        self._avoidance = Backoff[FaultKey](INITIAL_AVOIDANCE, MAX_AVOIDANCE)
-        self._faults: dict[FaultKey, NodeFault] = {}
-        self._due_at: dict[str, float] = {}
-        """By UID of a failing pod, when its fault takes effect."""
-        self._recorded: set[str] = set()
-        """The UIDs of the failing pods whose fault has taken effect."""
+    def __init__(self, pool_seconds: float = 600.0) -> None:
+        """Wait `pool_seconds` for a pool to scale up."""
+        self._pool_seconds = pool_seconds
+        self._entries: dict[FaultKey, _Entry] = {}
+        self._suspects: dict[str, _Suspect] = {}
+        """By pod UID."""
+        self._updated = -math.inf
 
-    def update(self, pods: Iterable[ManagedPod], now: float) -> dict[FaultKey, NodeFault]:
-        """Update from the operator's pods, and return the faults that are in effect."""
-        self._avoidance.advance(now)
-        pods = tuple(pods)
+    def update(
+        self, pods: Iterable[ManagedPod], now: float, slow: Mapping[str, Symptom] | None = None
+    ) -> dict[FaultKey, NodeFault]:
+        """Update from all the operator's pods, and return the faults that are in effect.
+
+        Args:
+            slow: The symptoms of the slow pods, by UID.
+        """
+        self._updated = now
+        gone = set(self._suspects)
         for pod in pods:
-            if pod.ready and pod.uid in self._recorded:  # the node has been repaired
-                self._avoidance.reset((str(pod.owner), pod.node))
-        unready = {pod.uid for pod in pods if not pod.ready}
-        self._recorded &= unready
-        self._due_at = {uid: due for uid, due in self._due_at.items() if uid in unready}
-        self.record_failures((pod for pod in pods if pod.uid in self._due_at or _has_failed_repeatedly(pod)), now)
-        self._faults = {key: fault for key, fault in self._faults.items() if self._is_in_effect(key, fault, now)}
-        return dict(self._faults)
+            gone.discard(pod.uid)
+            symptom = (slow or {}).get(pod.uid) or diagnose(pod, self._pool_seconds)
+            if symptom is not None and not self._is_touring(pod, symptom):
+                self.observe(pod, symptom, now)
+            elif pod.uid in self._suspects:
+                self._review(pod, now)
+        for uid in gone:
+            self._start_backoff(self._suspects.pop(uid), now)
+        return self._list_faults(now)
 
-    def record_failures(self, pods: Iterable[ManagedPod], now: float) -> None:
-        """Record the fault of each pod that has a device failure, at once or after a pause."""
+    def observe_ended(self, pods: Iterable[ManagedPod], now: float) -> None:
+        """Record the pods that have failed for good since `update`. They may be deleted before its next call."""
         for pod in pods:
-            if not pod.device_failures or pod.uid in self._recorded or not pod.is_pinned:
-                continue
-            key = (str(pod.owner), pod.node)
-            if pod.uid not in self._due_at:
-                self._due_at[pod.uid] = now + self._get_pause(key, pod)
-            if now >= self._due_at[pod.uid]:
-                self._recorded.add(pod.uid)
-                self._faults[key] = NodeFault(FaultReason.DEVICE_FAILURE, pod.problem or "", pod.uid, pod.revision)
-                self._avoidance.record_failure(key, "", now)
+            symptom = diagnose(pod, self._pool_seconds) if pod.done else None
+            if symptom is not None:
+                self.observe(pod, symptom, now)
 
-    def next_due(self, after: float) -> float:
-        """Return when the faults next change if no pod does, or infinity. `after` is the time of the last update."""
-        pauses = (due for uid, due in self._due_at.items() if uid not in self._recorded and due > after)
-        return min([self._avoidance.next_due(), *pauses])
+    def observe(self, pod: ManagedPod, symptom: Symptom, now: float) -> bool:
+        """Start or continue the wait for a pod's symptom, and return whether it has just taken effect."""
+        suspect = self._suspects.get(pod.uid)
+        if suspect is None or not suspect.symptom.is_same_kind(symptom):
+            suspect = _Suspect(pod, symptom, now)
+            self._suspects[pod.uid] = suspect
+        suspect.symptom = symptom
+        if suspect.is_recorded or now < suspect.due:
+            return False
+        suspect.is_recorded = True
+        self._record(suspect, now)
+        return True
 
-    def _is_in_effect(self, key: FaultKey, fault: NodeFault, now: float) -> bool:
-        return fault.pod in self._recorded or self._avoidance.is_waiting(key, now)
+    def retain_revisions(self, uid: str, nodes: Iterable[str], pod_revisions: Container[str]) -> bool:
+        """Drop an ensemble's entries for these nodes, if another revision caused them. Return whether any did."""
+        has_dropped = False
+        for node in nodes:
+            entry = self._entries.get((uid, node))
+            if entry is not None and entry.fault.pod_revision not in pod_revisions:
+                del self._entries[uid, node]
+                has_dropped = True
+        return has_dropped
 
-    def _get_pause(self, key: FaultKey, pod: ManagedPod) -> float:
-        """Return the delay of a move, so that a pod that fails everywhere does not tour the cluster or grow a pool."""
-        if key in self._faults or pod.done:  # profiling has a backoff of its own
-            return 0.0
-        failed_nodes = sum(
-            owner == pod.owner and fault.pod_revision == pod.revision for (owner, _), fault in self._faults.items()
-        )
-        return 0.0 if failed_nodes < NODES_TO_BLAME else _MOVE_PAUSE_SECONDS
+    def next_due(self) -> float:
+        """Return when the faults next change if no pod does, or infinity."""
+        times = [suspect.due for suspect in self._suspects.values() if not suspect.is_recorded]
+        times += [entry.until for entry in self._entries.values()]
+        return min((time for time in times if time > self._updated), default=math.inf)
+
+    def _review(self, pod: ManagedPod, now: float) -> None:
+        """Handle a suspect that has no symptom at present."""
+        suspect = self._suspects[pod.uid]
+        if suspect.symptom.is_rejection:
+            self._start_backoff(self._suspects.pop(pod.uid), now)
+        elif pod.is_available:
+            del self._suspects[pod.uid]
+            if suspect.is_recorded:
+                self._entries.pop((str(pod.owner), pod.node), None)
+        elif not suspect.is_recorded:
+            del self._suspects[pod.uid]
+
+    def _is_touring(self, pod: ManagedPod, symptom: Symptom) -> bool:
+        """Return whether a pod's revision fails everywhere. It then moves only when it is overdue."""
+        has_deadline = not (symptom.is_rejection or pod.ready or pod.done or pod.is_profiler)
+        if not has_deadline or (pod.owner, pod.node) in self._entries:
+            return False
+        failed_nodes = 0
+        for (owner, _), entry in self._entries.items():
+            is_failure = not entry.fault.is_rejection and entry.until > self._updated
+            if is_failure and owner == pod.owner and entry.fault.pod_revision == pod.revision:
+                failed_nodes += 1
+        return failed_nodes >= NODES_TO_BLAME
+
+    def _record(self, suspect: _Suspect, now: float) -> None:
+        symptom = suspect.symptom
+        for key in suspect.keys:
+            fault = NodeFault(symptom.reason, symptom.message, suspect.pod.revision, symptom.is_rejection)
+            before = self._entries.get(key)
+            is_in_effect = before is not None and now < before.until
+            if before is not None and is_in_effect and not before.fault.is_rejection:
+                if symptom.is_rejection:  # it must not shorten the entry of a failure
+                    continue
+                if symptom.reason is None:  # nor may an unknown cause hide a known one
+                    fault = replace(fault, reason=before.fault.reason, message=before.fault.message)
+            backoff = _compute_backoff(symptom, before)
+            self._entries[key] = _Entry(fault, backoff, now + backoff)
+
+    def _start_backoff(self, suspect: _Suspect, now: float) -> None:
+        for key in suspect.keys:
+            entry = self._entries.get(key)
+            if suspect.is_recorded and entry is not None:
+                entry.until = now + entry.backoff
+
+    def _list_faults(self, now: float) -> dict[FaultKey, NodeFault]:
+        suspects: dict[FaultKey, list[_Suspect]] = defaultdict(list)
+        for suspect in self._suspects.values():
+            if suspect.is_recorded:
+                for key in suspect.keys:
+                    suspects[key].append(suspect)
+
+        faults = {}
+        for key, entry in list(self._entries.items()):
+            if key in suspects or now < entry.until:
+                pods = frozenset(suspect.pod.uid for suspect in suspects[key])
+                replaced = frozenset(suspect.pod.uid for suspect in suspects[key] if suspect.symptom.should_replace)
+                faults[key] = replace(entry.fault, pods=pods, pods_to_replace=replaced)
+            elif now > entry.until + _RETENTION_SECONDS:
+                del self._entries[key]
+        return faults
 
 
-def _has_failed_repeatedly(pod: ManagedPod) -> bool:
-    """Return whether a restart has not helped. A profiling pod is never restarted."""
-    if not pod.device_failures:
-        return False
-    return pod.device_failures >= _REPEATED_FAILURES or pod.labels.get(labels.COMPONENT) == labels.PROFILER
+def _compute_backoff(symptom: Symptom, before: _Entry | None) -> float:
+    """Return how long a node stays avoided after its pod has gone. Each repetition doubles that."""
+    if symptom.reason is FaultReason.SLOW_REPLICA:  # a move back would succeed, and then drop requests
+        return _MAX_FAILURE_SECONDS
+    initial = _REJECTION_SECONDS if symptom.is_rejection else _FAILURE_SECONDS
+    limit = _MAX_REJECTION_SECONDS if symptom.is_rejection else _MAX_FAILURE_SECONDS
+    is_repeated = before is not None and before.fault.is_rejection == symptom.is_rejection
+    if before is None or not is_repeated:
+        return initial
+    return min(2 * before.backoff, limit)

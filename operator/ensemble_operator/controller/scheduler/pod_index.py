@@ -14,7 +14,6 @@ from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.inventory.cpu import count_cores
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind
 
 
@@ -37,8 +36,8 @@ class PodIndex:
         """The devices of pods that are still terminating after their deadline."""
         self.exiting_profilers: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         """By the UID of their ensemble, the profiling pods that still hold devices, but will soon free them."""
-        self.vacating_nodes: dict[str | None, set[str]] = defaultdict(set)
-        """By the UID of an ensemble, the nodes on which its terminating pods will soon free devices."""
+        self.leaving_slots: set[Slot] = set()
+        """The devices of the pods that are about to end."""
         by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for key in sorted(managed):
             pod = cache.adopt(managed[key].uid, managed[key])
@@ -64,8 +63,8 @@ class PodIndex:
             self.exiting_profilers[pod.owner].append(pod)
         if is_stuck:
             self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
-        elif managed.deleting:
-            self.vacating_nodes[pod.owner] |= {device.node for device in pod.devices}
+        elif managed.deleting or (managed.is_profiler and managed.done):
+            self.leaving_slots |= {(device.node, device.name) for device in pod.devices}
 
 
 def _add_instruction_sets(pod: AdoptedPod, state: ClusterState) -> AdoptedPod:
@@ -88,5 +87,4 @@ def _add_instruction_set(device: Device, state: ClusterState) -> Device:
 
 def _is_exiting_profiler(pod: ManagedPod) -> bool:
     """Return whether a profiling pod has finished or was deleted. The kubelet frees its devices seconds later."""
-    is_profiler = pod.labels.get(labels.COMPONENT) == labels.PROFILER
-    return is_profiler and (pod.done or pod.deleting) and not pod.has_ended
+    return pod.is_profiler and (pod.done or pod.deleting) and not pod.has_ended

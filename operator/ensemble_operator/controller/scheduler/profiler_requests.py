@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from ensemble_operator.api.cpu_types import is_cpu_type
-from ensemble_operator.controller.decision import Decision, MissingProfile, ProfilingDecision
-from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.decision import Decision, MissingProfile, NodeFault, ProfilingDecision
+from ensemble_operator.controller.kube.records import ManagedPod, is_pull_error
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.quota import refund_pod_quota
@@ -23,6 +23,7 @@ from ensemble_operator.controller.scheduler.request import (
     ProfilerRequest,
     Rank,
     ReplicaDemand,
+    RunningProfiler,
     Urgency,
 )
 from ensemble_operator.controller.scheduler.shortfall import describe_exhausted_quota
@@ -49,6 +50,8 @@ class ProfilingDemand:
     rank: Rank
     constraints: NodeConstraints
     avoided_nodes: frozenset[str]
+    faults: Mapping[str, NodeFault]
+    """By node."""
     vacated: frozenset[Slot]
     """See `DeviceRequest.vacated`."""
     injected: tuple[int, int]
@@ -62,6 +65,11 @@ class ProfilingDemand:
     has_serving_pods: bool
     is_plan_only: bool
 
+    @property
+    def failed_pods(self) -> set[str]:
+        """The UIDs of its pods that should leave their nodes."""
+        return {uid for fault in self.faults.values() for uid in fault.pods}
+
 
 def list_profiler_requests(demands: Collection[ProfilingDemand]) -> list[ProfilerRequest]:
     """Return a request for each profiling pod that is to be created, or to be moved off a node that rejects it."""
@@ -74,6 +82,27 @@ def list_profiler_requests(demands: Collection[ProfilingDemand]) -> list[Profile
     for demand, profile in background:
         requests.append(ProfilerRequest(profile.pod, _build_request(demand, profile), Urgency.BACKGROUND))
     return requests
+
+
+def list_running_profilers(demands: Iterable[ProfilingDemand]) -> tuple[RunningProfiler, ...]:
+    """Return the profiling pods that hold devices, the youngest of each ensemble first."""
+    profilers: dict[str, RunningProfiler] = {}
+    for demand in demands:
+        pods = sorted(_list_active_pods(demand), key=lambda item: (item[1].problem is not None, item[1].created))
+        for position, (profile, pod) in enumerate(pods):
+            is_surplus = position > 0 or (pod.cannot_pull and pod.uid in demand.failed_pods)
+            # Ensembles with the same model share a pod, which may be the first of only one.
+            if pod.uid not in profilers or not is_surplus:
+                request = _build_request(demand, profile)
+                profilers[pod.uid] = RunningProfiler(profile.pod, pod.uid, request, pod.devices, is_surplus)
+    return tuple(reversed(profilers.values()))
+
+
+def _list_active_pods(demand: ProfilingDemand) -> Iterator[tuple[MissingProfile, ManagedPod]]:
+    for profile in (*demand.profiling.missing, *demand.profiling.background):
+        pod = demand.pods.get(profile.pod)
+        if pod is not None and not (profile.is_transform or pod.done or pod.deleting):
+            yield profile, pod
 
 
 def list_uncollected_devices(demands: Iterable[ProfilingDemand]) -> Iterator[Device]:
@@ -90,20 +119,37 @@ def _list_missing(demand: ProfilingDemand) -> Iterator[ProfilerRequest]:
     # One device is enough to measure all profiles in turn.
     has_pod = any(profile.measuring for profile in demand.profiling.missing)
     is_down = demand.is_waiting and not demand.has_serving_pods
+    lacks_image = _lacks_image(demand)
+    may_create = not (lacks_image and has_pod)
     for profile in demand.profiling.missing:
         if profile.is_transform or profile.last_error is not None:
             continue
         request = _build_request(demand, profile)
         pod = demand.pods.get(profile.pod)
-        if pod is None:
-            may_displace = not (has_pod or demand.is_plan_only) and (profile.is_essential or is_down)
-            yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace)
-        elif _is_rejected(pod, demand.avoided_nodes):
+        if pod is None and may_create:
+            may_create = not lacks_image
+            may_displace = not (has_pod or lacks_image or demand.is_plan_only) and (profile.is_essential or is_down)
+            yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace, lacks_image=lacks_image)
+        elif pod is not None and _is_stuck(pod, demand):
             yield ProfilerRequest(profile.pod, _refund_quota(request, pod), urgency, is_move=True)
 
 
-def _is_rejected(pod: ManagedPod, avoided_nodes: frozenset[str]) -> bool:
-    return not pod.node and not pod.deleting and any(device.node in avoided_nodes for device in pod.devices)
+def _lacks_image(demand: ProfilingDemand) -> bool:
+    """Return whether an ensemble's profiling pods fail to pull their image. One of them is then enough to retry."""
+    pods = [pod for _, pod in _list_active_pods(demand)]
+    if any(pod.cannot_pull for pod in pods):
+        return True
+    has_failed_to_pull = any(is_pull_error(fault.message) for fault in demand.faults.values())
+    return has_failed_to_pull and not any(pod.phase == "Running" for pod in pods)
+
+
+def _is_stuck(pod: ManagedPod, demand: ProfilingDemand) -> bool:
+    """Return whether a pod waits for an avoided node, or its container does not start there."""
+    if pod.deleting or pod.done:
+        return False
+    if pod.node:
+        return pod.problem is not None and pod.uid in demand.failed_pods
+    return any(device.node in demand.avoided_nodes for device in pod.devices)
 
 
 def _refund_quota(request: DeviceRequest, pod: ManagedPod) -> DeviceRequest:

@@ -132,6 +132,10 @@ class Rank:
     """The ensemble's creationTimestamp."""
     preempts: bool = False
     """Whether it may preempt ensembles of lower priority."""
+    is_down: bool = False
+    """Whether it should serve, and has no ready pod."""
+    reclaims: bool = False
+    """Whether it may take the surplus of its peers: it is down, and its pods have not failed on too many nodes."""
     preemption_failures: Mapping[str, str] = field(default_factory=dict)
     """By victim ensemble or `ALL_VICTIMS`, the error of a recent preemption. These are not nominated."""
     is_queued: bool = False
@@ -140,6 +144,10 @@ class Rank:
     def is_higher_in_tenant(self, other: Rank) -> bool:
         """Return whether `spec.priority` puts it above another ensemble."""
         return self.tenant == other.tenant and self.priority > other.priority
+
+    def is_outranked_by(self, other: Rank) -> bool:
+        """Return whether another ensemble has a higher PriorityClass or, within the tenant, `spec.priority`."""
+        return other.priority_class.value > self.priority_class.value or other.is_higher_in_tenant(self)
 
     def can_preempt(self, other: Rank) -> bool:
         """Return whether it may take the devices of an ensemble that follows it in `rank_requests`."""
@@ -165,6 +173,10 @@ class Holdings:
     """Replicas that a queue has not admitted. They yield their devices to ensembles that can use them at once."""
     rejected: frozenset[int] = frozenset()
     """Replicas that wait for one of `DeviceRequest.avoided_nodes`."""
+    broken: frozenset[int] = frozenset()
+    """Those of them whose node is the likely cause why they do not become ready."""
+    without_image: frozenset[int] = frozenset()
+    """Replicas that cannot pull their image."""
     live_pods: Mapping[Slot, tuple[str, str]] = field(default_factory=dict)
     """By device, the name and UID of its serving pod, unless that is terminating."""
     ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
@@ -286,8 +298,34 @@ class ProfilerRequest:
     urgency: Urgency
     may_displace: bool = False
     """Whether the ensemble has no other way to be planned, so that replicas of others may have to give way."""
+    lacks_image: bool = False
+    """Whether its predecessors have failed to pull their image. It then gets only a device that nobody needs."""
     is_move: bool = False
-    """Whether the pod exists, and waits for one of the avoided nodes. It stays there if no other node fits."""
+    """Whether the pod exists, and is stuck on one of the avoided nodes. It stays there if no other node fits."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunningProfiler:
+    """A profiling pod that holds devices."""
+
+    pod: str
+    uid: str
+    request: DeviceRequest
+    """Its `key` and `rank` are those of the ensemble."""
+    devices: tuple[Device, ...]
+    is_surplus: bool
+    """Whether its ensemble has an older profiling pod, or it has long failed to pull its image."""
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """The facts about a cluster that belong to no single request."""
+
+    running_profilers: tuple[RunningProfiler, ...] = ()
+    leaving: frozenset[Slot] = frozenset()
+    """The devices of the pods that are about to end."""
+    suspect_nodes: frozenset[str] = frozenset()
+    """The nodes that are the likely cause of a fault of any ensemble."""
 
 
 def rank_requests(requests: Iterable[DeviceRequest]) -> list[DeviceRequest]:

@@ -22,7 +22,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.controller.policy.autoscaling import ScalingOptions, limit_replicas, list_replica_sizes
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
-from ensemble_operator.controller.scheduler.demand import Demand
+from ensemble_operator.controller.scheduler.demand import Demand, is_served_by_others
 from ensemble_operator.controller.scheduler.ledger import Ledger, sum_offers
 from ensemble_operator.controller.scheduler.placement import Solve, place_replica, restrict_to_gpus
 from ensemble_operator.controller.scheduler.profiles import AvailableDevices
@@ -93,7 +93,10 @@ class ReplicaScaler:
 
     def get_indices(self, uid: str, pods: Collection[AdoptedPod]) -> frozenset[int]:
         """Return the replicas of the last cycle, or else those that have pods."""
-        shapes = self._states.setdefault(uid, _EnsembleState()).shapes
+        state = self._states.setdefault(uid, _EnsembleState())
+        if state.shapes and is_served_by_others(state.shapes, pods):
+            state.shapes = None
+        shapes = state.shapes
         return frozenset(shapes if shapes is not None else (pod.replica for pod in pods if pod.serving))
 
     def has_sizes(self, uid: str) -> bool:

@@ -1,7 +1,7 @@
 """Finds the replicas that stay much slower than their siblings, such as one on a throttled GPU.
 
-A Service gives such a replica its full share of the requests, so more replicas hardly help. It is named in the status,
-and replaced. As with `node_faults`, the result applies only to the ensemble whose pods reported it.
+A Service gives such a replica its full share of the requests, so more replicas hardly help. It becomes a symptom for
+`node_faults`, and is replaced.
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ from statistics import median_low
 
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import NodeFault
 from ensemble_operator.controller.kube.records import ManagedPod
-from ensemble_operator.controller.scheduler.node_faults import INITIAL_AVOIDANCE, MAX_AVOIDANCE, FaultKey
+from ensemble_operator.controller.scheduler.symptoms import Symptom
 
 _SLOW_FACTOR = 3.0
 """The multiple of its siblings' latency from which a replica is slow."""
@@ -90,10 +89,11 @@ def _list_latencies(load: PodLoad, planned_rate: float) -> tuple[float, ...]:
 class _Suspect:
     """A pod that has been slow in every sample since `since`."""
 
-    key: FaultKey
+    ensemble: str
+    """The UID of its ensemble."""
     since: float
     samples: int = 0
-    fault: NodeFault | None = None
+    symptom: Symptom | None = None
     """Set once it has been slow for long enough."""
 
 
@@ -103,9 +103,6 @@ class SlowReplicas:
     def __init__(self) -> None:
         self._suspects: dict[str, _Suspect] = {}
         """By pod UID."""
-        self._replaced: dict[FaultKey, NodeFault] = {}
-        """The faults of slow pods that are gone. Their nodes stay avoided for a while."""
-        self.avoidance = Backoff[FaultKey](INITIAL_AVOIDANCE, MAX_AVOIDANCE)
         self.replacements = Backoff[str](_INITIAL_BACKOFF, _MAX_BACKOFF)
         """By ensemble UID."""
 
@@ -114,47 +111,40 @@ class SlowReplicas:
         return pod.uid in self._suspects
 
     def observe(self, loads: Sequence[PodLoad], planned_rates: Mapping[int, float], now: float) -> bool:
-        """Compare the pods of one ensemble, and return whether the faults have changed."""
+        """Compare the pods of one ensemble, and return whether the symptoms have changed."""
         slowdowns = compute_slowdowns(loads, planned_rates)
         has_changed = False
         for pod in (load.pod for load in loads if load.pod.uid in slowdowns):
             if slowdowns[pod.uid] >= _SLOW_FACTOR:
                 has_changed |= self._record_slow_sample(pod, now)
             elif slowdowns[pod.uid] < _RECOVERED_FACTOR and pod.uid in self._suspects:
-                has_changed |= self._suspects.pop(pod.uid).fault is not None
+                has_changed |= self._suspects.pop(pod.uid).symptom is not None
         return has_changed
 
-    def update(self, pods: Iterable[ManagedPod], now: float) -> dict[FaultKey, NodeFault]:
-        """Update from the operator's pods, and return the faults that are in effect."""
+    def list_symptoms(self, pods: Iterable[ManagedPod], now: float) -> dict[str, Symptom]:
+        """Drop the pods that are gone, and return the symptoms of the others by UID."""
         present = {pod.uid for pod in pods} if self._suspects else set()
-        for uid in self._suspects.keys() - present:
-            gone = self._suspects.pop(uid)
-            if gone.fault is not None:
-                self._replaced[gone.key] = replace(gone.fault, should_replace=False)
-                self.avoidance.record_failure(gone.key, "", now)
-        self._replaced = {key: fault for key, fault in self._replaced.items() if self.avoidance.is_waiting(key, now)}
-
-        faults = dict(self._replaced)
-        for suspect in reversed(self._suspects.values()):  # of two on one node, the first is replaced first
-            if suspect.fault is not None:
-                faults[suspect.key] = suspect.fault
-        for key, fault in faults.items():
-            if fault.pod in self._suspects and not fault.should_replace and self._start_replacement(key, now):
-                faults[key] = self._suspects[fault.pod].fault = replace(fault, should_replace=True)
-        return faults
+        self._suspects = {uid: suspect for uid, suspect in self._suspects.items() if uid in present}
+        symptoms = {}
+        for uid, suspect in self._suspects.items():
+            if suspect.symptom is None:
+                continue
+            if not suspect.symptom.should_replace and self._start_replacement(suspect.ensemble, now):
+                suspect.symptom = replace(suspect.symptom, should_replace=True)
+            symptoms[uid] = suspect.symptom
+        return symptoms
 
     def _record_slow_sample(self, pod: ManagedPod, now: float) -> bool:
         """Return whether the pod has now been slow for long enough to be named."""
-        suspect = self._suspects.setdefault(pod.uid, _Suspect((str(pod.owner), pod.node), now))
+        suspect = self._suspects.setdefault(pod.uid, _Suspect(str(pod.owner), now))
         suspect.samples += 1
-        if suspect.fault is not None or suspect.samples < _MIN_SAMPLES or now - suspect.since < _MIN_SECONDS:
+        if suspect.symptom is not None or suspect.samples < _MIN_SAMPLES or now - suspect.since < _MIN_SECONDS:
             return False
         message = f"replica {pod.replica} had at least {_SLOW_FACTOR:g} times the latency of its siblings"
-        suspect.fault = NodeFault(FaultReason.SLOW_REPLICA, message, pod.uid, pod.revision)
+        suspect.symptom = Symptom(frozenset({pod.node}), FaultReason.SLOW_REPLICA, message)
         return True
 
-    def _start_replacement(self, key: FaultKey, now: float) -> bool:
-        ensemble, _ = key
+    def _start_replacement(self, ensemble: str, now: float) -> bool:
         if self.replacements.is_waiting(ensemble, now):
             return False
         self.replacements.record_failure(ensemble, "", now)

@@ -44,6 +44,7 @@ ConditionStatus = Literal["True", "False", "Unknown"]
 
 _STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
 """Reasons of Progressing=False that mean the desired state is reached."""
+_DEFERRED = "RolloutDeferred"
 _MAX_MESSAGE_LENGTH = 4096
 _STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
 """Reasons of Progressing=False that need user action."""
@@ -94,6 +95,8 @@ def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
         return _out_of_date(planned, stalled=planned.reason == "NotServable")
     if degraded.reason == "ApiError":
         return _out_of_date(degraded, stalled=False)
+    if progressing.reason == _DEFERRED:  # a GitOps sync must not wait for traffic that may never come
+        return [Condition(ConditionType.UP_TO_DATE, "True", progressing.reason, progressing.message)]
     if progressing.status == "False" and progressing.reason in _STEADY_REASONS:
         return [_UP_TO_DATE]
     cause = degraded if degraded.status == "True" and degraded.message else progressing
@@ -260,6 +263,8 @@ def _rollout_status(view: StatusInput) -> dict[str, Any] | None:
     decision, state, history = view.decision, view.changes.update.state, view.existing.spec_revisions
     if decision.outcome is Outcome.PLAN_ONLY:
         return None
+    if _is_deferred(view) and decision.rollout.candidate is None:
+        return {"version": decision.rollout.wakes_with, "candidate": decision.rollout.version}
     phase = state.phase
     if decision.rollout.rollback is not None:
         state = next((e.state for e in history if e.spec_revision == decision.rollout.rollback.spec_revision), state)
@@ -323,19 +328,19 @@ def _capacity_condition(view: StatusInput) -> list[Condition]:
 
 def _avoidance_condition(decision: Decision) -> list[Condition]:
     """Return the NodesAvoided condition, if the ensemble's pods did not work on some nodes."""
-    faults = sorted(decision.placement.node_faults.items())[:MAX_AVOIDED_NODES]
-    if not faults:
+    avoided = _list_avoided_nodes(decision)
+    if not avoided:
         return []
-    reason = min(fault.reason for _, fault in faults)
+    reason = min(entry["reason"] for entry in avoided)
+    nodes = [entry["node"] for entry in avoided]
+    causes = "; ".join(f"on {node}, {decision.placement.node_faults[node].message}" for node in nodes)
     # The names come first, because Events are truncated.
-    names = ", ".join(node for node, _ in faults)
-    causes = "; ".join(f"on {node}, {fault.message}" for node, fault in faults)
-    return [Condition(ConditionType.NODES_AVOIDED, "True", reason.value, f"new pods avoid {names}: {causes}")]
+    return [Condition(ConditionType.NODES_AVOIDED, "True", reason, f"new pods avoid {', '.join(nodes)}: {causes}")]
 
 
 def _list_avoided_nodes(decision: Decision) -> list[dict[str, str]]:
-    faults = sorted(decision.placement.node_faults.items())[:MAX_AVOIDED_NODES]
-    return [{"node": node, "reason": fault.reason.value} for node, fault in faults]
+    suspects = decision.placement.suspect_nodes
+    return [{"node": node, "reason": reason.value} for node, reason in suspects.items()][:MAX_AVOIDED_NODES]
 
 
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
@@ -474,8 +479,20 @@ def _pod_conditions(view: StatusInput) -> list[Condition]:
     return [_progressing_condition(view), ready, _degraded_condition(view), suspended]
 
 
+def _is_deferred(view: StatusInput) -> bool:
+    """Return whether a change waits at zero replicas, where nothing can show that it works."""
+    is_at_zero = view.ensemble is not None and view.ensemble.spec.replicas == 0
+    return is_at_zero and view.decision.rollout.wakes_with is not None and view.decision.blocker is None
+
+
 def _progressing_condition(view: StatusInput) -> Condition:
     kind, decision, changes = ConditionType.PROGRESSING, view.decision, view.changes
+    if _is_deferred(view):
+        message = (
+            f"the change has not served yet; the ensemble will wake with version {decision.rollout.wakes_with}, "
+            "and then roll it out"
+        )
+        return Condition(kind, "False", _DEFERRED, message)
     if (updating := _update_condition(view)) is not None:
         return updating
     if changes.steps.blocked is not None:
@@ -571,7 +588,9 @@ def _slow_replica_condition(view: StatusInput) -> Condition:
     """Return the Degraded condition of an ensemble whose replicas are all ready."""
     for name, pod in sorted(view.existing.pods.items()):
         fault = view.decision.placement.node_faults.get(pod.node)
-        if fault is not None and fault.reason is FaultReason.SLOW_REPLICA and fault.pod == pod.uid and pod.is_available:
+        if fault is None or fault.reason is not FaultReason.SLOW_REPLICA:
+            continue
+        if pod.uid in fault.pods and pod.is_available:
             message = f"pod {name} on node {pod.node}: {fault.message}"
             return Condition(ConditionType.DEGRADED, "True", fault.reason.value, message)
     return Condition(ConditionType.DEGRADED, "False", "AsPlanned")

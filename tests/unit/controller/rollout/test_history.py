@@ -12,7 +12,8 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.records import SpecRevisionRecord, parse_record
 from ensemble_operator.controller.kube.resources import REVISIONS
-from ensemble_operator.controller.rollout.history import Progress, find_failed_record, find_last_good, update_history
+from ensemble_operator.controller.rollout.history import find_failed_record, find_last_good, update_history
+from ensemble_operator.controller.rollout.progress import Progress
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.revision import RolloutFailure, hash_spec_revision, restore_spec
 

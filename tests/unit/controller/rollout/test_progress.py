@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from ensemble_operator.controller.kube.records import ManagedPod
-from ensemble_operator.controller.rollout.history import Progress, check_progress
+from ensemble_operator.controller.rollout.progress import Progress, check_progress
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
+from ensemble_operator.controller.rollout.progress import NODES_TO_BLAME
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION
 from support.sample_objects import Body
@@ -50,9 +51,11 @@ def edit(cluster: SimulatedCluster, **spec: object) -> None:
 
 
 def pass_deadline(cluster: SimulatedCluster) -> None:
+    """Let the deadline pass on each node that a new revision may try."""
     cluster.run_until_quiet()
-    cluster.api.seconds += 901
-    cluster.run_until_quiet()
+    for _ in range(NODES_TO_BLAME):
+        cluster.api.seconds += 901
+        cluster.run_until_quiet()
 
 
 def lose_pods(cluster: SimulatedCluster) -> None:

@@ -1,3 +1,4 @@
+import itertools
 import json
 import math
 
@@ -5,6 +6,7 @@ import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.decision import (
+    NodeFault,
     Outcome,
 )
 from ensemble_operator.controller.kube.records import parse_record
@@ -67,9 +69,11 @@ def node(name="node", gpus=2):
     return body | {"status": {"allocatable": allocatable, "conditions": [{"type": "Ready", "status": "True"}]}}
 
 
-def cluster(*bodies, failures=None, rejections=None, reached=()):
+def cluster(*bodies, failures=None, rejections=None, reached=(), **fields):
     ratios = {"uid-digits": reached} if reached else {}
-    return cluster_state(*bodies, profiling_failures=failures or {}, rejections=rejections or {}, reached=ratios)
+    faults = {key: NodeFault(None, message, is_rejection=True) for key, message in (rejections or {}).items()}
+    state = {"profiling_failures": failures or {}, "node_faults": faults, "reached": ratios}
+    return cluster_state(*bodies, **state | fields)
 
 
 def decide_on(scheduler, *bodies, name="digits", **rest):
@@ -655,10 +659,14 @@ def test_failed_surge_falls_back_to_the_serving_plan(scheduler):
         pod["metadata"]["creationTimestamp"] = "2026-01-01T01:00:00Z"
     nodes = [node("x", gpus=1), node("y")]
     assert planned_nodes(decide_on(scheduler, body, profile(), *nodes, *served, *late)) == {"y"}, "it has time"
-    failed = {("uid-digits", ""): "pod y was not ready within 900 s"}
-    for later in (scheduler, Scheduler(600 * 2**20, {})):
+    fault = NodeFault(None, "the pod missed its deadline", pods=frozenset(pod["metadata"]["uid"] for pod in late))
+    causes = ({"node_faults": {("uid-digits", "y"): fault}}, {"rejected_surges": frozenset({"uid-digits"})})
+    for cause, is_restarted in itertools.product(causes, (False, True)):
+        later = Scheduler(600 * 2**20, {})
+        if not is_restarted:
+            assert planned_nodes(decide_on(later, body, profile(), *nodes, *served, *late)) == {"y"}
         for pods in ([*served, *late], served):
-            again = decide_on(later, body, profile(), *nodes, *pods, rejections=failed)
+            again = decide_on(later, body, profile(), *nodes, *pods, **cause)
             assert again.placement.plans[0].digest == first.placement.plans[0].digest
 
 
@@ -672,10 +680,10 @@ def test_rollout_replaces_in_place_after_a_quota_error(scheduler):
         return {(d.node, d.name) for d, _, _ in decision.placement.plans[0].cells}
 
     assert slots(decide_on(Scheduler(600 * 2**20, {}), changed, profile(), node(), *pods)) != slots(first)
-    full = {("uid-digits", ""): "exceeded quota"}
-    assert slots(decide_on(Scheduler(600 * 2**20, {}), changed, profile(), node(), *pods, rejections=full)) == slots(
-        first
-    )
+    full = frozenset({"uid-digits"})
+    assert slots(
+        decide_on(Scheduler(600 * 2**20, {}), changed, profile(), node(), *pods, rejected_surges=full)
+    ) == slots(first)
 
 
 def test_rollout_does_not_move_from_gpu_to_cpu_by_default(scheduler):

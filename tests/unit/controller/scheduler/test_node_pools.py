@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.decision import (
     Decision,
+    NodeFault,
 )
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
@@ -30,15 +31,20 @@ class Cluster:
         self.pools, self.scheduler = list(pools), Scheduler(600 * 2**20, {})
         self.pool_shapes, self.made = "", 0
         self.service: Body = {}
-        self.rejections: dict[tuple[str, str], str] = {}
+        self.node_faults: dict[tuple[str, str], NodeFault] = {}
 
     def add(self, *bodies: Body) -> None:
         self.bodies |= {(body["kind"], body["metadata"]["name"]): body for body in bodies}
 
+    def fail_scale_up(self, pool_name: str) -> None:
+        pending = frozenset(pod["metadata"]["uid"] for pod in self.pods() if not pod["spec"].get("nodeName"))
+        fault = NodeFault(None, "no such machine is left", is_rejection=True, pods=pending)
+        self.node_faults["uid-digits", f"{pool_name}/*"] = fault
+
     def decide(self, name: str = "digits") -> Decision:
         static = {("n", "pools"): {"pools.yaml": json.dumps(self.pools)}}
         state = cluster_state(
-            *self.bodies.values(), static_inventory=static, pool_shapes=self.pool_shapes, rejections=self.rejections
+            *self.bodies.values(), static_inventory=static, pool_shapes=self.pool_shapes, node_faults=self.node_faults
         )
         decisions = self.scheduler(state, math.inf)
         self.pool_shapes, self.needs_cycle = decisions.overview.pool_shapes, decisions.overview.needs_cycle
@@ -256,10 +262,10 @@ def test_failed_scale_up_tries_another_pool_then_waits() -> None:
     cluster.reconcile()
     (first,) = {name.partition("/")[0] for name in planned_nodes(cluster.decide())}
     (other,) = {"a100", "l4"} - {first}
-    cluster.rejections = {("uid-digits", f"{first}/*"): "no such machine is left"}
+    cluster.fail_scale_up(first)
     assert len(cluster.reconcile()) == 1
     assert {name.partition("/")[0] for name in planned_nodes(cluster.decide())} == {other}
-    cluster.rejections |= {("uid-digits", f"{other}/*"): "nor such a one"}
+    cluster.fail_scale_up(other)
     assert cluster.reconcile() == []
 
 
@@ -329,7 +335,7 @@ def test_rollout_replaces_in_place_if_scale_up_fails() -> None:
     cluster.bind("here")
     cluster.add(ensemble(serving={"maxBodyMib": 65}))
     (first,) = cluster.reconcile()
-    cluster.rejections = {("uid-digits", "a100/*"): "no such machine", ("uid-digits", ""): "no such machine"}
+    cluster.fail_scale_up("a100")
     (second,) = cluster.reconcile()
     assert second != first and [pod["metadata"]["name"] for pod in cluster.pods()] == [second]
     assert planned_nodes(cluster.decide()) == {"here"}
@@ -343,6 +349,6 @@ def test_replica_planned_on_a_future_gpu_may_use_cpu() -> None:
     cluster.reconcile()
     assert planned_nodes(cluster.decide()) == {"a100/1"}
     cluster.add(cores)
-    cluster.rejections = {("uid-digits", "a100/*"): "no such machine"}
+    cluster.fail_scale_up("a100")
     cluster.reconcile()
     assert planned_nodes(cluster.decide()) == {"cores"}

@@ -3,12 +3,13 @@
 Invariants:
 
 - A device is booked once, whether for a serving or a profiling pod. All bookings go through one `Snapshot`.
-- A replica keeps its devices unless a higher-priority ensemble with preemption enabled fits nowhere else. Even then it
-  is only nominated as a victim, and keeps them until its pods terminate.
+- A pod keeps its devices unless another ensemble fits nowhere else, and either has a higher priority with preemption
+  enabled, or is down and reclaims a surplus. Even then it is only nominated, and keeps them until it terminates.
 - A replica that lost devices and finds no others is stranded, and its remaining pods are kept.
 - A waiting ensemble reserves free devices, so that lower ranks cannot starve it, but only if it would fit once they
   released theirs.
 - A move gets only devices that no waiting replica can use, and starts the new pods before it stops the old ones.
+- An optional move lands on no node that is the likely cause of any ensemble's fault.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ from ensemble_operator.controller.scheduler.allocation.vacating import vacate_de
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve
-from ensemble_operator.controller.scheduler.request import DeviceRequest, ProfilerRequest, rank_requests
+from ensemble_operator.controller.scheduler.request import DeviceRequest, ProfilerRequest, Surroundings, rank_requests
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
+
+_NO_SURROUNDINGS = Surroundings()
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,7 @@ def allocate(
     solve: Solve,
     busy: Iterable[Device] = (),
     profilers: Iterable[ProfilerRequest] = (),
+    surroundings: Surroundings = _NO_SURROUNDINGS,
 ) -> Allocation:
     """Allocate devices. The result does not depend on the order of the requests.
 
@@ -63,6 +67,9 @@ def allocate(
     busy = tuple(busy)
     snapshot = Snapshot.create(capacity, solve, busy)
     states = _rank_ensembles(requests, profilers)
+    profiling_keys = {profiler.request.key for profiler in surroundings.running_profilers}
+    for state in states:
+        state.has_running_profiler = state.request.key in profiling_keys
     serving = [state for state in states if not state.request.plan_only]
 
     # 1. Running replicas claim their devices, so that none counts as free.
@@ -71,7 +78,8 @@ def allocate(
         state.assign_tiers()
 
     # 2. In its turn, each replica keeps its devices, gets others, or waits. So do the profiling pods that it needs.
-    victims = VictimSelector(snapshot, states)
+    leaving = [device for device in busy if (device.node, device.name) in surroundings.leaving]
+    victims = VictimSelector(snapshot, states, surroundings.running_profilers, leaving)
     placer = ReplicaPlacer(snapshot, victims)
     profiler_placer = ProfilerPlacer(snapshot, victims)
     for turn in list_turns(states):
@@ -79,11 +87,11 @@ def allocate(
             placer.place(turn.state, index)
         claim_released_shares(snapshot, turn.state.request)
         if turn.has_profilers:
-            profiler_placer.place_blocking(turn.state)
+            profiler_placer.place_blocking(turn.state, turn.tier)
 
     # 3. Running replicas move to the devices that are left: those that must be replaced, one that is in the way of a
     # waiting pod, those that gain from it, and those of a half-empty node.
-    mover = Mover(snapshot, busy)
+    mover = Mover(snapshot, busy, surroundings.suspect_nodes)
     for state in serving:
         mover.surge(state)
     vacate_devices(mover, serving, victims.unplaced, busy)

@@ -31,7 +31,8 @@ def consolidate(mover: Mover, states: Sequence[EnsembleState]) -> None:
     fullest = sorted(nodes, key=lambda node: (-usage[node], node))
     sources = [(i, node) for i, node in enumerate(fullest) if usage[node] <= _MAX_UTILIZATION and node not in pinned]
     for position, source in sources[::-1][:_MAX_SOURCES]:
-        if _move_all(mover, holders[source], fullest[:position]):
+        targets = [node for node in fullest[:position] if node not in mover.suspect_nodes]
+        if _move_all(mover, holders[source], targets):
             return
 
 
@@ -68,5 +69,5 @@ def _move_all(mover: Mover, holders: list[Holder], targets: list[str]) -> bool:
         moves[holder] = moved
         surging[state] += 1
     for holder, moved in moves.items():
-        mover.move(holder.state, holder.index, moved)
+        mover.move(holder.state, holder.index, moved, "that empties its node for removal")
     return True

@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
+from ensemble_operator.controller.decision import Notice
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import MIN_GAIN, EnsembleState
 from ensemble_operator.controller.scheduler.ledger import Offer
 from ensemble_operator.controller.scheduler.placement import can_improve, restrict_to_gpus, warm_started
-from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlacement
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.sharing import get_share, has_outgrown, is_alone, place_share
 from ensemble_operator.inventory.builder import KARPENTER_POOL
 from ensemble_operator.inventory.constraints import is_draining
@@ -24,15 +25,25 @@ _OVERLOADED = "a replica has outgrown its share or its devices and cannot move: 
 class Mover:
     """Moves the replicas of one allocation."""
 
-    def __init__(self, snapshot: Snapshot, busy: Iterable[Device]) -> None:
-        """Take the devices of the operator's pods that belong to no replica."""
+    def __init__(self, snapshot: Snapshot, busy: Iterable[Device], suspect_nodes: frozenset[str]) -> None:
+        """Take the devices of the operator's pods that belong to no replica. See `Surroundings` for the nodes."""
         self.snapshot = snapshot
+        self.suspect_nodes = suspect_nodes
         self.draining_nodes = frozenset(name for name, node in snapshot.capacity.nodes.items() if is_draining(node))
         self.busy_nodes = {device.node for device in busy}
         """The nodes with such a pod, or with a replica that is about to leave."""
 
-    def move(self, state: EnsembleState, index: int, placed: ReplicaPlacement) -> None:
-        """Start a replica on other devices, while it keeps its current ones."""
+    def restrict_optional_move(self, request: DeviceRequest) -> DeviceRequest:
+        """Return a request for a move that need not happen, and so skips the nodes that any ensemble suspects."""
+        if not self.suspect_nodes:
+            return request
+        return replace(request, avoided_nodes=request.avoided_nodes | self.suspect_nodes)
+
+    def move(self, state: EnsembleState, index: int, placed: ReplicaPlacement, cause: str) -> None:
+        """Start a replica on other devices, while it keeps its current ones. An Event reports the `cause`."""
+        source = _describe_devices(state.placed[index])
+        message = f"replica {index} moves from {source} to {_describe_devices(placed)}, because {cause}"
+        state.notices.append(Notice("MovingReplica", message))
         self.busy_nodes |= state.placed[index].nodes
         self.snapshot.start(state.request, placed)
         state.placed[index] = placed
@@ -53,14 +64,43 @@ class Mover:
         for index in (*sorted(draining), *sorted(updated), *sorted(slow)):
             if len(surging) >= request.moves.max_surge:
                 return
-            placed = self._place_successor(state, index, request.avoided_nodes)
-            if index in slow and not is_comparable(placed, state.placed[index]):  # its node may have a better GPU
-                placed = self._place_successor(state, index, request.avoided_nodes - state.placed[index].nodes)
-            if placed is None:
-                return
-            if index in draining or is_comparable(placed, state.placed[index]):
-                self.move(state, index, placed)
+            if index in draining:
+                placed, cause = self._place_required(state, index), "its node is being drained"
+            elif index in updated:
+                placed, cause = self._place_update(state, index), "an update in place would interrupt it"
+            else:
+                placed, cause = self._place_instead_of_slow(state, index), "it is much slower than its siblings"
+            if placed is not None:
+                self.move(state, index, placed, cause)
                 surging.add(index)
+
+    def _place_required(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
+        """Return a placement on any free devices. An avoided node is the last choice, but better than a gap."""
+        avoided = state.request.avoided_nodes
+        failed_pools = self.snapshot.list_planned_nodes(avoided)
+        for skipped in dict.fromkeys((avoided | self.suspect_nodes, avoided, failed_pools)):
+            placed = self._place_successor(state, index, skipped)
+            if placed is not None:
+                return placed
+        return None
+
+    def _place_update(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
+        """Return a placement beside an outdated replica. Only the last one that serves accepts worse devices."""
+        serving = {replica for replica, _, _ in state.request.holdings.ready_pods}
+        if serving == {index}:
+            return self._place_required(state, index)
+        placed = self._place_successor(state, index, state.request.avoided_nodes | self.suspect_nodes)
+        return placed if is_comparable(placed, state.placed[index]) else None
+
+    def _place_instead_of_slow(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
+        """Return an equal placement for a slow replica: on another node, or else on another GPU of its own."""
+        before = state.placed[index]
+        avoided = state.request.avoided_nodes | self.suspect_nodes
+        for skipped in (avoided, avoided - before.nodes):
+            placed = self._place_successor(state, index, skipped)
+            if placed is not None and is_comparable(placed, before) and not is_slower(placed, before):
+                return placed
+        return None
 
     def _list_draining_replicas(self, state: EnsembleState) -> set[int]:
         if not self.draining_nodes:
@@ -86,9 +126,10 @@ class Mover:
             may_gain = request.moves.ratios_drifted or can_improve(snapshot.quota.limit(request), snapshot.free, placed)
             if not may_gain:
                 continue
-            better = snapshot.try_place(restrict_to_gpus(request, index), state.siblings, scale_up=False)
+            optional = self.restrict_optional_move(restrict_to_gpus(request, index))
+            better = snapshot.try_place(optional, state.siblings, scale_up=False)
             if better is not None and better.score >= MIN_GAIN * placed.score:
-                self.move(state, index, better)
+                self.move(state, index, better, "its objective gains there")
                 return
 
     def rebalance(self, state: EnsembleState) -> None:
@@ -106,14 +147,14 @@ class Mover:
                 continue
             outgrown = has_outgrown(request, self.snapshot.free, placed, self.snapshot.solve)
             if request.moves.replans and (moved := self._find_move(state, index, outgrown=outgrown)) is not None:
-                self.move(state, index, moved)
+                self.move(state, index, moved, "it has outgrown its devices" if outgrown else "that frees a GPU")
                 return
             if outgrown:
                 state.sharing_note = _OVERLOADED
 
     def _find_move(self, state: EnsembleState, index: int, *, outgrown: bool) -> ReplicaPlacement | None:
         """Return larger devices for a replica that has outgrown its own, or a share for one that is alone on a GPU."""
-        request = state.request
+        request = self.restrict_optional_move(state.request)
         snapshot = self.snapshot
         placed = state.placed[index]
         siblings = state.siblings - Counter(placed.nodes)
@@ -133,6 +174,16 @@ class Mover:
 def is_comparable(placed: ReplicaPlacement | None, before: ReplicaPlacement) -> bool:
     """Return whether a placement meets the objective about as well as the present one."""
     return placed is not None and placed.score >= before.score / MIN_GAIN
+
+
+def is_slower(placed: ReplicaPlacement, before: ReplicaPlacement) -> bool:
+    """Return whether a placement serves a clearly lower rate than the present one, whatever the objective."""
+    return placed.capacity < before.capacity / MIN_GAIN
+
+
+def _describe_devices(placed: ReplicaPlacement) -> str:
+    types = " and ".join(sorted({device.type for device in placed.devices}))
+    return f"{types} on {', '.join(sorted(placed.nodes))}"
 
 
 def _split_changing_replicas(state: EnsembleState) -> tuple[set[int], set[int]]:

@@ -1,4 +1,4 @@
-"""Gives profiling pods their devices. A pod that exists keeps them as `busy` devices, and is never a victim."""
+"""Gives profiling pods their devices. A pod that exists keeps them as `busy` devices, unless it becomes a victim."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import partial
 from ensemble_operator.api.placement import Toleration, TolerationOperator
 from ensemble_operator.controller.decision import Nomination
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
-from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
+from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Tier
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.request import DeviceRequest, ProfilerRequest, ReplicaPlacement, Urgency
 from ensemble_operator.inventory.gpu_labels import GPU
@@ -27,12 +27,17 @@ class ProfilerPlacer:
         self._placed: set[tuple[str, str]] = set()
         """The namespace and name of each placed pod. Ensembles with the same model share one."""
 
-    def place_blocking(self, state: EnsembleState) -> None:
-        """Place the pods that an ensemble waits for. If none finds a device, one of them may preempt."""
+    def place_blocking(self, state: EnsembleState, tier: Tier) -> None:
+        """Place the pods that an ensemble waits for, but only one in the first tier.
+
+        If none finds a device, one of them may preempt.
+        """
         blocking = state.list_profilers(Urgency.BLOCKING)
         for profiler in blocking:
-            self._place(state, profiler)
-        if state.profiler_devices or state.shared_profilers or state.nomination is not None:
+            if profiler.pod not in state.profiler_devices and self._place(state, profiler) and tier is Tier.FIRST:
+                return
+        is_preempting = state.nomination is not None or state.profiler_nomination is not None
+        if state.profiler_devices or state.shared_profilers or is_preempting:
             return
         for profiler in blocking:
             if profiler.may_displace and self._preempt(state, profiler):

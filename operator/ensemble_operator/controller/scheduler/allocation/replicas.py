@@ -10,7 +10,7 @@ from ensemble_operator.controller.scheduler.allocation.growth import SlowDevices
 from ensemble_operator.controller.scheduler.allocation.running import plan_in_place, plan_surge
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
-from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
+from ensemble_operator.controller.scheduler.allocation.victims import Preemption, VictimSelector
 from ensemble_operator.controller.scheduler.placement import restrict_to_gpus, warm_started
 from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
@@ -33,6 +33,8 @@ class ReplicaPlacer:
         request = state.request
         held = state.held.pop(index, _NOT_HELD)
         if index in request.holdings.rejected and self._leave_rejecting_node(state, index, held):
+            return
+        if index in request.holdings.broken and self._preempt_for_broken_node(state, index, held):
             return
         if held.devices and self._keep(state, index, held):
             return
@@ -99,16 +101,35 @@ class ReplicaPlacer:
                 placed = place_for_gain(trial, state, index, candidate, held.running)
             except EnsembleError:
                 continue
-            is_failed_pool = any(trial.free.nodes[n].pool is not None for n in placed.nodes & request.avoided_nodes)
+            is_failed_pool = bool(trial.list_planned_nodes(placed.nodes & request.avoided_nodes))
             if placed.running != held.running and not is_failed_pool:
-                self._snapshot.release(request, held.devices)
-                self._start(state, index, placed)
-                # The old pods keep their devices until they are gone.
-                self._snapshot.claim(
-                    request, (d for d in held.devices if (d.node, d.name) in request.holdings.pod_slots)
-                )
+                self._restart(state, index, held, placed)
                 return True
         return False
+
+    def _preempt_for_broken_node(self, state: EnsembleState, index: int, held: Replica) -> bool:
+        """Look for victims if an ensemble is down, and no healthy device is free. Return whether the replica has left.
+
+        It stays on its node until the victims have terminated.
+        """
+        if not (state.is_down and state.request.rank.reclaims):
+            return False
+        request = refund_pod_quota(restrict_to_gpus(state.request, index), held.devices)
+        preemption = self._victims.preempt(state, state.request, lambda snapshot: snapshot.try_place(request, {}))
+        if preemption is None:
+            return False
+        if preemption.pods:
+            _nominate(state, index, preemption)
+            return False
+        self._restart(state, index, held, preemption.placed)
+        return True
+
+    def _restart(self, state: EnsembleState, index: int, held: Replica, placed: ReplicaPlacement) -> None:
+        """Start a failed replica on other devices. Its old pods keep theirs until they are gone."""
+        request = state.request
+        self._snapshot.release(request, held.devices)
+        self._start(state, index, placed)
+        self._snapshot.claim(request, (d for d in held.devices if (d.node, d.name) in request.holdings.pod_slots))
 
     def _place_on_free(self, state: EnsembleState, index: int, held: Replica) -> ReplicaPlacement:
         """Return a placement on free devices, which are on an avoided node only if no others fit."""
@@ -119,7 +140,10 @@ class ReplicaPlacer:
         except EnsembleError:
             if not request.avoided_nodes:
                 raise
-        anywhere = replace(request, avoided_nodes=frozenset())
+        # A rollout does not wait again for a pool that has failed to scale up. It replaces the pods in place.
+        is_surge = index in request.holdings.replaced
+        failed_pools = self._snapshot.list_planned_nodes(request.avoided_nodes) if is_surge else frozenset()
+        anywhere = replace(request, avoided_nodes=failed_pools)
         return place_for_gain(self._snapshot, state, index, anywhere, held.running, solve)
 
     def _preempt_or_wait(self, state: EnsembleState, index: int, held: Replica, error: EnsembleError) -> None:
@@ -130,8 +154,7 @@ class ReplicaPlacer:
             self._start(state, index, preemption.placed)
             return
         if preemption is not None:
-            state.nomination = Nomination(index, preemption.placed.plan, preemption.pods)
-            state.waiting = f"waiting for {len(preemption.pods)} preempted pod(s) to terminate"
+            _nominate(state, index, preemption)
         elif state.nomination is None:
             state.waiting = _explain_waiting(self._snapshot, request, index, state.oversized.get(index, error))
 
@@ -143,6 +166,11 @@ class ReplicaPlacer:
             state.declined_rate = error.rate
         elif state.nomination is None:
             self._victims.reserve(state)
+
+
+def _nominate(state: EnsembleState, index: int, preemption: Preemption) -> None:
+    state.nomination = Nomination(index, preemption.placed.plan, preemption.pods)
+    state.waiting = f"waiting for {len(preemption.pods)} preempted pod(s) to terminate"
 
 
 def _try_anywhere(state: EnsembleState, index: int, snapshot: Snapshot) -> ReplicaPlacement | None:

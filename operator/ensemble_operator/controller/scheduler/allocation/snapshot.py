@@ -32,26 +32,35 @@ class Snapshot:
     free: Ledger
     solve: Solve
     quota: QuotaLedger = field(default_factory=QuotaLedger)
+    busy: frozenset[Device] = frozenset()
+    """The devices that are booked for pods which belong to no replica."""
 
     @classmethod
     def create(cls, capacity: Ledger, solve: Solve, busy: Iterable[Device]) -> Snapshot:
         """Return a snapshot in which only the `busy` devices are taken."""
         free = capacity.clone()
-        for node, (gpus, cores) in _count_by_node(free.claim(busy)).items():
+        claimed = free.claim(busy)
+        for node, (gpus, cores) in _count_by_node(claimed).items():
             if cores:  # GPUs in a pod with CPU devices need exclusive host cores
                 free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
-        return cls(capacity, free, solve)
+        return cls(capacity, free, solve, busy=frozenset(claimed))
 
     def copy(self) -> Snapshot:
         """Return an independent copy for a trial."""
         return replace(self, free=self.free.clone(), quota=self.quota.clone())
 
-    def without(self, holders: Iterable[Holder]) -> Snapshot:
-        """Return a copy in which these replicas have released their devices."""
+    def without(self, holders: Iterable[Holder], busy: Iterable[Device] = ()) -> Snapshot:
+        """Return a copy in which these replicas, and the pods on these `busy` devices, have released their devices."""
         trial = self.copy()
         for holder in holders:
             trial.release(holder.state.request, holder.devices)
+        trial.free.release(device for device in busy if device in self.busy)
         return trial
+
+    def list_planned_nodes(self, names: Iterable[str]) -> frozenset[str]:
+        """Return those of the nodes that a pool has yet to add."""
+        nodes = self.capacity.nodes
+        return frozenset(name for name in names if name in nodes and nodes[name].pool is not None)
 
     def claim(self, request: DeviceRequest, devices: Iterable[Device]) -> tuple[Device, ...]:
         """Book those of a running replica's devices that are free, and return them."""

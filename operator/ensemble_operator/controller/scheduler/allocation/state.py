@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 
-from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.decision import Nomination, Notice
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.controller.scheduler.request import (
@@ -32,6 +32,7 @@ class Tier(IntEnum):
     MINIMUM = auto()
     """It is within `spec.replicas` or, with autoscaling, within `minReplicas`."""
     GROWTH = auto()
+    """It is a surplus: the autoscaler has added it, or it is not the first and cannot pull its image."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,7 @@ class Grant:
     shared_profilers: Set[str] = frozenset()
     """Its profiling pods that have got their devices through another ensemble."""
     profiler_nomination: Nomination | None = None
+    notices: tuple[Notice, ...] = ()
 
 
 @dataclass(eq=False)
@@ -68,6 +70,7 @@ class EnsembleState:
 
     request: DeviceRequest
     profilers: Sequence[ProfilerRequest] = ()
+    has_running_profiler: bool = False
     held: dict[int, Replica] = field(default_factory=dict)
     placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
     tiers: dict[int, Tier] = field(default_factory=dict)
@@ -89,6 +92,12 @@ class EnsembleState:
     profiler_devices: dict[str, tuple[Device, ...]] = field(default_factory=dict)
     shared_profilers: set[str] = field(default_factory=set)
     profiler_nomination: Nomination | None = None
+    notices: list[Notice] = field(default_factory=list)
+
+    @property
+    def is_down(self) -> bool:
+        """Whether it should serve, and has neither a ready pod nor a replica that has got devices."""
+        return self.request.rank.is_down and not self.placed
 
     @property
     def siblings(self) -> Counter[str]:
@@ -112,18 +121,22 @@ class EnsembleState:
     def assign_tiers(self) -> None:
         """Give the lowest tiers to the replicas that serve, and then to those that hold devices."""
         demand = self.request.demand
-        ready = {index for index, _, _ in self.request.holdings.ready_pods}
+        holdings = self.request.holdings
+        ready = {index for index, _, _ in holdings.ready_pods}
 
-        def rank_replica(index: int) -> tuple[bool, bool, bool, int]:
+        def rank_replica(index: int) -> tuple[bool, bool, bool, bool, int]:
             has_devices = index in self.held and bool(self.held[index].devices)
-            return not has_devices, index not in ready, index not in self.held, index
+            is_failing = index in holdings.broken or index in holdings.without_image
+            return not has_devices, index not in ready, is_failing, index not in self.held, index
 
         minimum = demand.replicas if demand.min_replicas is None else demand.min_replicas
         for position, index in enumerate(sorted(demand.indices, key=rank_replica)):
             if position == 0:
                 self.tiers[index] = Tier.FIRST
+            elif position < minimum and index not in holdings.without_image:
+                self.tiers[index] = Tier.MINIMUM
             else:
-                self.tiers[index] = Tier.MINIMUM if position < minimum else Tier.GROWTH
+                self.tiers[index] = Tier.GROWTH
 
     def to_grant(self) -> Grant:
         """Return the result."""
@@ -140,6 +153,7 @@ class EnsembleState:
             profilers=self.profiler_devices,
             shared_profilers=self.shared_profilers,
             profiler_nomination=self.profiler_nomination,
+            notices=tuple(self.notices),
         )
 
 

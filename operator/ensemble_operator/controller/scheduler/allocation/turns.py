@@ -22,7 +22,7 @@ class Turn:
     tier: Tier
     indices: list[int]
     has_profilers: bool
-    """Whether the profiling pods that the ensemble waits for follow these replicas."""
+    """Whether profiling pods that the ensemble waits for follow these replicas. The first tier has only one."""
 
 
 def list_turns(states: Sequence[EnsembleState]) -> list[Turn]:
@@ -50,18 +50,21 @@ def _split_by_tier(state: EnsembleState) -> list[Turn]:
     indices: dict[Tier, list[int]] = {Tier.FIRST: []}
     for index, tier in state.tiers.items():
         indices.setdefault(tier, []).append(index)
-    profiling_tier = _get_profiling_tier(state)
-    if profiling_tier is not None:
-        indices.setdefault(profiling_tier, [])
-    return [Turn(state, tier, of_tier, tier is profiling_tier) for tier, of_tier in indices.items()]
+    profiling_tiers = _list_profiling_tiers(state)
+    for tier in profiling_tiers:
+        indices.setdefault(tier, [])
+    return [Turn(state, tier, of_tier, tier in profiling_tiers) for tier, of_tier in indices.items()]
 
 
-def _get_profiling_tier(state: EnsembleState) -> Tier | None:
-    """Return the tier of the profiling pods that an ensemble waits for. They are growth, unless it is down."""
+def _list_profiling_tiers(state: EnsembleState) -> tuple[Tier, ...]:
+    """Return the tiers of the profiling pods that an ensemble waits for. All are growth, but one if it is down."""
     if not state.profilers or not state.list_profilers(Urgency.BLOCKING):
-        return None
+        return ()
     is_running = any(replica.devices for replica in state.held.values())
-    return Tier.GROWTH if is_running or state.request.plan_only else Tier.FIRST
+    lacks_image = any(profiler.lacks_image for profiler in state.profilers)
+    if is_running or lacks_image or state.has_running_profiler or state.request.plan_only:
+        return (Tier.GROWTH,)
+    return Tier.FIRST, Tier.GROWTH
 
 
 def _needs_devices(turn: Turn) -> bool:

@@ -1,4 +1,6 @@
-"""Moves one replica out of the way of a waiting pod, if the replica's objective also holds on free devices.
+"""Moves one replica out of the way of a waiting pod, if that makes nobody worse off.
+
+It moves to slower devices only for an ensemble that is down, and only if its own objective holds there.
 
 Unlike a victim, the replica serves until its successor is ready. The waiting pod then gets the devices in its turn.
 """
@@ -10,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.controller.scheduler.allocation.moves import Mover, is_comparable
+from ensemble_operator.controller.scheduler.allocation.moves import Mover, is_comparable, is_slower
 from ensemble_operator.controller.scheduler.allocation.snapshot import Attempt, Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder
 from ensemble_operator.controller.scheduler.placement import restrict_to_gpus
@@ -39,10 +41,11 @@ def vacate_devices(
         state.vacated = state.request.vacated & leaving
     snapshot = mover.snapshot
     for state, holder in islice(_list_candidates(snapshot, states, waiting), _MAX_TRIALS):
-        moved = _place_elsewhere(snapshot, holder)
+        moved = _place_elsewhere(mover, holder, may_be_slower=state.is_down)
         if moved is not None and _fits_after_move(snapshot, holder, moved, waiting[state]):
             state.vacated = frozenset((device.node, device.name) for device in holder.devices)
-            mover.move(holder.state, holder.index, moved)
+            need = "has no replica" if state.is_down else "waits for devices"
+            mover.move(holder.state, holder.index, moved, f"{state.request.key} {need}, and fits nowhere else")
             return
 
 
@@ -62,9 +65,7 @@ def _list_candidates(
 
 def _may_help(holder: Holder, waiting: EnsembleState) -> bool:
     """Return whether a replica does not outrank a waiting ensemble, and has a device type that the latter can use."""
-    rank = holder.state.request.rank
-    other = waiting.request.rank
-    if rank.priority_class.value > other.priority_class.value or rank.is_higher_in_tenant(other):
+    if waiting.request.rank.is_outranked_by(holder.state.request.rank):
         return False
     requests = (waiting.request, *(profiler.request for profiler in waiting.profilers))
     types = {type_ for request in requests for member in request.members for type_ in member.profiles}
@@ -77,13 +78,15 @@ def _fits_after_move(snapshot: Snapshot, holder: Holder, moved: ReplicaPlacement
     return attempt(trial) is not None
 
 
-def _place_elsewhere(snapshot: Snapshot, holder: Holder) -> ReplicaPlacement | None:
+def _place_elsewhere(mover: Mover, holder: Holder, *, may_be_slower: bool) -> ReplicaPlacement | None:
     """Return a replica's placement on free devices of existing nodes, if its objective holds there."""
     state = holder.state
     before = state.placed[holder.index]
-    request = restrict_to_gpus(state.request, holder.index)
-    moved = snapshot.try_place(request, state.siblings - Counter(before.nodes), scale_up=False)
-    return moved if moved is not None and _meets_objective(request, before, moved) else None
+    request = mover.restrict_optional_move(restrict_to_gpus(state.request, holder.index))
+    moved = mover.snapshot.try_place(request, state.siblings - Counter(before.nodes), scale_up=False)
+    if moved is None or (is_slower(moved, before) and not may_be_slower):
+        return None
+    return moved if _meets_objective(request, before, moved) else None
 
 
 def _list_movable(snapshot: Snapshot, state: EnsembleState) -> Iterator[Holder]:

@@ -1,4 +1,8 @@
-"""Chooses the replicas that a waiting pod preempts, and reserves devices for one that may preempt none."""
+"""Chooses the pods that a waiting pod preempts, and reserves devices for one that may preempt none.
+
+There are two grounds. A higher priority with preemption enabled takes any pod of a lower one. An ensemble that is down
+reclaims a surplus of any ensemble that does not outrank it.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +10,17 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ensemble_operator.controller.decision import Victim
+from ensemble_operator.controller.decision import Notice, Victim
 from ensemble_operator.controller.scheduler.allocation.snapshot import Attempt, Snapshot
-from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder
+from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder, Tier
 from ensemble_operator.controller.scheduler.allocation.turns import sort_victims
 from ensemble_operator.controller.scheduler.ledger import device_class
 from ensemble_operator.controller.scheduler.placement import doubling_sizes
-from ensemble_operator.controller.scheduler.request import ALL_VICTIMS, DeviceRequest, ReplicaPlacement
+from ensemble_operator.controller.scheduler.request import ALL_VICTIMS, DeviceRequest, ReplicaPlacement, RunningProfiler
+from ensemble_operator.inventory.device import Device
 from ensemble_runtime.config import DeviceKind
+
+_Candidate = Holder | RunningProfiler
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +35,19 @@ class Preemption:
 class VictimSelector:
     """Selects the victims of one allocation."""
 
-    def __init__(self, snapshot: Snapshot, states: Sequence[EnsembleState]) -> None:
-        """Take all ensembles, in the order of their ranks."""
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        states: Sequence[EnsembleState],
+        profilers: Sequence[RunningProfiler],
+        leaving: Sequence[Device],
+    ) -> None:
+        """Take all ensembles in the order of their ranks, and the `busy` devices that are about to become free."""
+        self._profilers = profilers
+        self._leaving = leaving
+        self._nominated: set[str] = set()
+        """The UIDs of the pods whose devices another ensemble already waits for."""
+        self._with_surplus = [state for state in states if Tier.GROWTH in state.tiers.values()]
         self._snapshot = snapshot
         self._states = states
         self._gated = [state for state in states if state.request.holdings.gated]
@@ -40,7 +58,7 @@ class VictimSelector:
 
     def record_placement(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
         """Note the quota that a preemptor will use. A dry run cannot see it until the pods exist."""
-        if not request.rank.preempts:
+        if not (request.rank.preempts or request.rank.reclaims):
             return
         if any((device.node, device.name) not in request.holdings.pod_slots for device in placed.devices):
             self._unsettled.add(request.namespace)
@@ -54,16 +72,21 @@ class VictimSelector:
             return None
         placed, victims = selected
         pods = tuple(pod for victim in victims for pod in _list_victim_pods(request, victim))
-        if pods and request.namespace in self._unsettled:
+        if pods and (request.namespace in self._unsettled or self._fits_soon(attempt)):
             return None
         for victim in victims:
-            if not victim.list_live_pods():
+            if isinstance(victim, Holder) and not victim.list_live_pods():
                 self._displace(victim, request)
         if pods:
+            self._nominated.update(pod.uid for pod in pods)
             self._unsettled.add(request.namespace)
             # Lower ranks must not take the part of the nominated devices that is free already.
             self._snapshot.free.claim(device for device in placed.devices if device.kind is DeviceKind.GPU)
         return Preemption(placed, pods)
+
+    def _fits_soon(self, attempt: Attempt) -> bool:
+        """Return whether terminating pods free enough devices, so that no victim is needed."""
+        return bool(self._leaving) and attempt(self._snapshot.without((), self._leaving)) is not None
 
     def reserve(self, state: EnsembleState) -> None:
         """Reserve free devices for an ensemble that would fit if lower ranks released theirs."""
@@ -90,19 +113,35 @@ class VictimSelector:
     def _list_lower_ranks(self, state: EnsembleState) -> Sequence[EnsembleState]:
         return self._states[self._states.index(state) + 1 :]
 
-    def _list_candidates(self, state: EnsembleState, request: DeviceRequest) -> list[Holder]:
-        """Return the replicas that may be preempted: those without pods, the gated, and then the outranked."""
+    def _list_candidates(self, state: EnsembleState, request: DeviceRequest) -> list[_Candidate]:
+        """Return the possible victims: replicas without pods, then profiling pods, and then the other replicas."""
         failures = request.rank.preemption_failures
         if ALL_VICTIMS in failures:
             return []
-        without_pods = []
-        with_pods = []
-        for holder in (*self._list_gated(request), *self._list_outranked(state, request)):
-            if not holder.list_live_pods():
-                without_pods.append(holder)
-            elif holder.state.request.key not in failures:
-                with_pods.append(holder)
-        return without_pods + with_pods
+        reclaims = request.rank.reclaims and state.is_down
+        if not (reclaims or request.rank.preempts or self._gated):
+            return []
+        without_pods: list[_Candidate] = []
+        with_pods: list[_Candidate] = [*self._list_profilers(request, reclaims=reclaims)]
+        for holder in (*self._list_gated(request), *self._list_replicas(state, request, reclaims=reclaims)):
+            (with_pods if holder.list_live_pods() else without_pods).append(holder)
+        return without_pods + [victim for victim in with_pods if self._may_nominate(request, victim)]
+
+    def _may_nominate(self, request: DeviceRequest, victim: _Candidate) -> bool:
+        """Return False if a victim's pods are nominated already, or their eviction has recently failed."""
+        return not any(
+            pod.ensemble in request.rank.preemption_failures or pod.uid in self._nominated
+            for pod in _list_victim_pods(request, victim)
+        )
+
+    def _list_profilers(self, request: DeviceRequest, *, reclaims: bool) -> list[RunningProfiler]:
+        """Return the profiling pods that must give way, the surplus ones first."""
+        victims = []
+        for profiler in self._profilers:
+            is_reclaimable = profiler.is_surplus and _can_reclaim(request, profiler.request, profiler.devices)
+            if (reclaims and is_reclaimable) or request.rank.can_preempt(profiler.request.rank):
+                victims.append(profiler)
+        return sorted(victims, key=lambda profiler: not profiler.is_surplus)
 
     def _list_gated(self, request: DeviceRequest) -> list[Holder]:
         """Return the replicas behind a scheduling gate. They yield to any ensemble that is not queued itself."""
@@ -114,26 +153,33 @@ class VictimSelector:
             holders += [Holder(other, index) for index in sorted(indices)]
         return holders
 
-    def _list_outranked(self, state: EnsembleState, request: DeviceRequest) -> list[Holder]:
-        """Return the replicas of lower priorities: the lowest first, and within one the surplus, then the youngest."""
-        if not request.rank.preempts:
+    def _list_replicas(self, state: EnsembleState, request: DeviceRequest, *, reclaims: bool) -> list[Holder]:
+        """Return the replicas that must give way: the lowest priority first, then the surplus, then the youngest."""
+        lower_ranks = self._list_lower_ranks(state) if request.rank.preempts else ()
+        outranked = {other for other in lower_ranks if request.rank.can_preempt(other.request.rank)}
+        peers = set(self._with_surplus) if reclaims else set()
+        if not outranked and not peers:
             return []
         holders = []
-        for other in reversed(self._list_lower_ranks(state)):
-            if not request.rank.can_preempt(other.request.rank):
+        for other in reversed(self._states):
+            if other not in outranked and other not in peers:
                 continue
-            listed_as_gated = frozenset() if request.rank.is_queued else other.request.holdings.gated
-            indices = [index for index in other.tiers if index in other.held and index not in listed_as_gated]
-            holders += [Holder(other, index) for index in reversed(indices)]
+            for holder in _list_held_replicas(request, other):
+                is_surplus = other.tiers[holder.index] is Tier.GROWTH
+                if other in outranked or (is_surplus and _can_reclaim(request, other.request, holder.devices)):
+                    holders.append(holder)
         return sort_victims(holders)
 
     def _select_victims(
-        self, candidates: list[Holder], attempt: Attempt
-    ) -> tuple[ReplicaPlacement, list[Holder]] | None:
+        self, candidates: list[_Candidate], attempt: Attempt
+    ) -> tuple[ReplicaPlacement, list[_Candidate]] | None:
         """Return a placement and the candidates that it needs, preferring the first, or None if all are too few."""
 
-        def place_without(victims: list[Holder]) -> ReplicaPlacement | None:
-            return attempt(self._snapshot.without(victims))
+        def place_without(victims: list[_Candidate]) -> ReplicaPlacement | None:
+            holders = [victim for victim in victims if isinstance(victim, Holder)]
+            profilers = [victim for victim in victims if isinstance(victim, RunningProfiler)]
+            busy = [device for profiler in profilers for device in profiler.devices]
+            return attempt(self._snapshot.without(holders, busy))
 
         placed = place_without(candidates)
         if placed is None:
@@ -167,14 +213,47 @@ class VictimSelector:
         state = victim.state
         self._snapshot.release(state.request, victim.devices)
         state.held.pop(victim.index, None)
+        state.preempted.add(victim.index)
+        if _is_reclaimed(preemptor, victim):
+            message = f"surplus replica {victim.index} gave its devices to {preemptor.key}, which had no replica"
+            state.notices.append(Notice("SurplusReclaimed", message))
+            return
         if state.placed.pop(victim.index, None) is not None:
             state.kept.discard(victim.index)
             state.waiting = "its pods were waiting behind a scheduling gate"
         state.preempted_by = preemptor.key
-        state.preempted.add(victim.index)
 
 
-def _list_victim_pods(preemptor: DeviceRequest, victim: Holder) -> list[Victim]:
-    request = victim.state.request
-    needs_eviction = not preemptor.rank.is_higher_in_tenant(request.rank)
-    return [Victim(request.key, request.namespace, name, uid, needs_eviction) for name, uid in victim.list_live_pods()]
+def _list_held_replicas(preemptor: DeviceRequest, state: EnsembleState) -> list[Holder]:
+    """Return the replicas whose turn is still to come, the last first, and without those of `_list_gated`."""
+    listed_as_gated = frozenset() if preemptor.rank.is_queued else state.request.holdings.gated
+    indices = [index for index in state.tiers if index in state.held and index not in listed_as_gated]
+    return [Holder(state, index) for index in reversed(indices)]
+
+
+def _can_reclaim(request: DeviceRequest, owner: DeviceRequest, devices: Sequence[Device]) -> bool:
+    """Return whether an ensemble that is down may take these surplus devices of their owner."""
+    if request.key == owner.key or request.rank.is_outranked_by(owner.rank):
+        return False
+    # A model that is too large for a device type would otherwise cost a replica at each retry of its profiling.
+    has_failed_there = request.demand.is_profiler and any(device.node in request.avoided_nodes for device in devices)
+    return not has_failed_there
+
+
+def _is_reclaimed(preemptor: DeviceRequest, victim: Holder) -> bool:
+    """Return whether a replica gives way only because it is a surplus."""
+    owner = victim.state.request
+    is_gated = victim.index in owner.holdings.gated and not preemptor.rank.is_queued
+    return not is_gated and not preemptor.rank.can_preempt(owner.rank)
+
+
+def _list_victim_pods(preemptor: DeviceRequest, victim: _Candidate) -> list[Victim]:
+    if isinstance(victim, RunningProfiler):
+        return [Victim(victim.request.key, victim.request.namespace, victim.pod, victim.uid, evict=False)]
+    owner = victim.state.request
+    needs_eviction = not preemptor.rank.is_higher_in_tenant(owner.rank)
+    is_outranked = not _is_reclaimed(preemptor, victim)
+    return [
+        Victim(owner.key, owner.namespace, name, uid, needs_eviction, is_outranked)
+        for name, uid in victim.list_live_pods()
+    ]

@@ -1,0 +1,189 @@
+"""Progress deadlines of rollouts: which pods try another node, and when a new revision has failed. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
+from ensemble_operator.controller.rollout.strategy import DesiredPodSet
+
+NODES_TO_BLAME = 3
+"""The number of nodes on which a new revision may fail before it is rolled back."""
+_PROBE_FAILS = "it is running, but its readiness probe fails"
+_FINALIZER_SECONDS = 5.0
+"""The time for a controller such as Kueue to remove its finalizer from a pod that has ended."""
+_TERMINATION_SLACK_SECONDS = 60.0
+"""Time after its grace period at which a terminating pod counts as stuck, unless the progress deadline comes first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The progress of a rollout."""
+
+    complete: bool = False
+    """Whether all desired pods are ready."""
+    late: str | None = None
+    """A message about the pod that missed the progress deadline."""
+    due: float | None = None
+    """Seconds until the next deadline."""
+    late_pod: str | None = None
+    """The name of the pod that missed the deadline."""
+    overdue: tuple[str, ...] = ()
+    """The names of the pods whose next attempt is to prefer another node."""
+
+
+@dataclass(frozen=True, slots=True)
+class RejectedPod:
+    """A pod that the API server does not create."""
+
+    since: datetime
+    error: str
+
+
+def check_creation(progress: Progress, rejected: Mapping[str, RejectedPod], timeout: float, now: datetime) -> Progress:
+    """Apply the progress deadline to the desired pods that cannot be created, e.g. because of an admission policy."""
+    if not rejected or progress.late is not None:
+        return progress
+    name = min(rejected, key=lambda name: (rejected[name].since, name))
+    left = timeout - (now - rejected[name].since).total_seconds()
+    if left > 0:
+        return replace(progress, due=min(left, progress.due or left))
+    return Progress(late=f"pod {name} was not created within {timeout:g} s: {rejected[name].error}")
+
+
+def has_ready_head(pods: Mapping[str, ManagedPod], revision: str | None) -> bool:
+    """Return whether a replica of this revision serves."""
+    return any(pod.is_head and pod.is_available and pod.revision == revision for pod in pods.values())
+
+
+def judge_new_revision(
+    progress: Progress, pods: Mapping[str, ManagedPod], decision: Decision, min_replicas: int
+) -> Progress:
+    """Return the progress of a revision that has not served, with its failures blamed on it or on the nodes.
+
+    The deadline applies once the scheduler has had the chance to move the pod. Each move restarts the timer, so a
+    revision that works nowhere fails after `NODES_TO_BLAME` nodes.
+    """
+    revision = decision.rollout.pod_revision
+    faults = {
+        node: fault
+        for node, fault in decision.placement.node_faults.items()
+        if fault.pod_revision == revision and not fault.is_rejection
+    }
+    failed_uids = {uid for fault in faults.values() for uid in fault.pods}
+    failed_pods = [pod for pod in pods.values() if pod.uid in failed_uids and not pod.ready]
+    if failed_pods and len(faults) >= NODES_TO_BLAME and not has_ready_head(pods, revision):
+        problem = failed_pods[0].problem or _PROBE_FAILS
+        return Progress(late=f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {problem}")
+    if progress.late_pod is None:
+        return progress
+
+    overdue = [pods[name] for name in progress.overdue]
+    if _is_serving_enough(pods, revision, overdue, min_replicas):
+        return Progress(complete=True, overdue=progress.overdue)
+    # An ensemble that is down returns to the last good revision, and does not wait for another deadline.
+    is_down = not any(pod.is_head and pod.is_available for pod in pods.values())
+    for pod in overdue:
+        may_move = pod.uid not in failed_uids and pod.node not in faults
+        if may_move and (pod.has_node_error or not is_down):
+            return Progress(overdue=progress.overdue)
+    return progress
+
+
+def _is_serving_enough(
+    pods: Mapping[str, ManagedPod], revision: str | None, overdue: list[ManagedPod], min_replicas: int
+) -> bool:
+    """Return whether a revision has replaced the old one, and lacks only surplus replicas or those on broken nodes."""
+    serving = [pod for pod in pods.values() if pod.is_head and pod.is_available]
+    if not serving or any(pod.revision != revision for pod in serving):
+        return False
+    if len({pod.replica for pod in serving}) >= min_replicas:
+        return True
+    return bool(overdue) and all(pod.has_node_error for pod in overdue)
+
+
+def check_progress(
+    wanted: Iterable[DesiredPodSet], pods: Mapping[str, ManagedPod], began: str | None, timeout: float, now: datetime
+) -> Progress:
+    """Check the desired pods against the progress deadline.
+
+    A pod's timer starts when it is created or becomes unready. It restarts whenever another pod becomes ready, so
+    replicas that are replaced in sequence each get the full timeout. Recreating a failed pod does not restart it. The
+    timer is paused while a pod of the replica waits for a scale-up or a scheduling gate, and restarts once all are
+    scheduled.
+
+    A pod is overdue at the deadline. One that is backing off makes no progress, and is overdue earlier, so that
+    `NODES_TO_BLAME` nodes are tried within one deadline.
+
+    Args:
+        began: The `get_start_time` of the current spec revision's record, or None if it does not exist yet.
+        timeout: The progress deadline in seconds.
+    """
+    wanted = tuple(wanted)
+    names = [name for pod_set in wanted for name in pod_set.pods]
+    found = {name: pods[name] for name in names if name in pods and not pods[name].deleting}
+    ready = [pod for pod in found.values() if pod.ready]
+    if not names or len(ready) == len(names):
+        return Progress(complete=bool(names))
+    start = _parse_time(began, now)
+    last = max([start, *(_parse_time(pod.ready_since, start) for pod in ready)])
+    waiting = {name: since for pod_set in wanted for name, since in _unready_pods(pod_set, found, last)}
+    if not waiting:
+        return Progress()
+    ages = {name: (now - since).total_seconds() for name, since in waiting.items()}
+    patience = _compute_patience({name: found[name] for name in ages}, timeout)
+    overdue = tuple(sorted(name for name in patience if ages[name] >= patience[name]))
+    slowest = min(waiting, key=lambda name: (waiting[name], name))
+    seconds_left = [timeout - ages[slowest], *(patience[name] - ages[name] for name in patience)]
+    due = min((seconds for seconds in seconds_left if seconds > 0), default=None)
+    if ages[slowest] < timeout:
+        return Progress(due=due, overdue=overdue)
+    late = f"pod {slowest} was not ready within {timeout:g} s: {pods[slowest].problem or _PROBE_FAILS}"
+    return Progress(late=late, due=due, late_pod=slowest, overdue=overdue)
+
+
+def _compute_patience(unready: Mapping[str, ManagedPod], timeout: float) -> dict[str, float]:
+    """Return, by name, the seconds after which each pod that another node may help is overdue."""
+    replicas_with_unready_shard = {pod.replica for pod in unready.values() if not pod.is_head}
+    patience = {}
+    for name, pod in unready.items():
+        waits_for_shard = pod.is_head and pod.problem is None and pod.replica in replicas_with_unready_shard
+        is_running_on_node = bool(pod.node) and not (pod.has_ended or pod.model_evicted)
+        if is_running_on_node and pod.is_pinned and not waits_for_shard:
+            patience[name] = timeout / NODES_TO_BLAME if pod.is_backing_off else timeout
+    return patience
+
+
+def seconds_until_stuck(pods: Mapping[str, ManagedPod], timeout: float, now: datetime) -> dict[str, float]:
+    """Return, by name, the seconds that each terminating pod has left to disappear. Stuck pods have none left."""
+    seconds = {}
+    for name, pod in pods.items():
+        if pod.deletion is None:
+            continue
+        deleted, grace_end = pod.deletion
+        slack = _FINALIZER_SECONDS if pod.has_ended else _TERMINATION_SLACK_SECONDS
+        seconds[name] = min(deleted + timeout, grace_end + slack) - now.timestamp()
+    return seconds
+
+
+def _unready_pods(
+    pod_set: DesiredPodSet, pods: Mapping[str, ManagedPod], last: datetime
+) -> Iterator[tuple[str, datetime]]:
+    """Yield the unready pods of a replica, each with the start of its timer."""
+    own = {name: pods[name] for name in pod_set.pods if name in pods}
+    if any(awaited_pool(pod) is not None or is_gated(pod) for pod in own.values()):
+        return
+    scheduled = max((_parse_time(pod.placed_since, last) for pod in own.values()), default=last)
+    for name, pod in own.items():
+        if pod.phase == "Failed" or pod.model_evicted:
+            yield name, last
+        elif not pod.ready:
+            yield name, max(last, scheduled, _parse_time(pod.created, last), _parse_time(pod.ready_since, last))
+
+
+def _parse_time(written: str | None, default: datetime) -> datetime:
+    """Parse a Kubernetes timestamp, or return `default` if it is empty."""
+    return datetime.fromisoformat(written) if written else default
