@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from ensemble_operator.controller import autoscaler, reconciler
 from ensemble_operator.controller.decision import ClusterState, Decisions
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.kube.resources import Resource
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
@@ -25,7 +27,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.planner.latency import prediction
 from ensemble_operator.planner.search.goals import latency
 from support.fleet.hardware import BATCH_SIZE, GPU, GPU_TYPES, SMALL, GpuType, Machine, Model
-from support.fleet.nodes import Nodes, is_serving_pod
+from support.fleet.nodes import Nodes, count_gpus, is_serving_pod
 from support.fleet.traffic import Traffic, compute_capacity
 from support.memory_cluster import InProcessScheduler
 from support.sample_objects import Body, ensemble
@@ -33,6 +35,8 @@ from support.simulated_cluster import ApiServer, get_key, is_available, is_live
 
 ROUND_SECONDS = 5.0
 _STATS_SECONDS = 60.0
+_RESYNC_SECONDS = 600.0
+_CONNECTION_SECONDS = 30.0
 _SOURCES = ("ENSEMBLES", "PROFILES", "REVISIONS", "NODES", "PODS", "CONFIG_MAPS", "SERVICES", "BUDGETS")
 _SOURCES += ("QUOTAS", "PRIORITY_CLASSES")
 _PLANS: dict[Any, Any] = {}
@@ -89,10 +93,15 @@ class Fleet:
         self.traffic = Traffic()
         self.loads: dict[str, float] = {}
         """The rows per second that arrive, by ensemble."""
+        self.single_connections: set[str] = set()
+        """The ensembles whose load arrives on one connection, which changes its pod every 30 seconds."""
+        self.quotas: dict[str, int] = {}
+        """The GPUs that a namespace may use."""
         self.dropped: dict[str, float] = {}
         """The rows per second that were dropped in the last round, by ensemble."""
         self.after_round: Callable[[], None] = lambda: None
         self.api.store({"kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1000})
+        self.api.admit_pod = self._admit_pod
         self.set_pools()
         self.restart_operator()
 
@@ -109,11 +118,28 @@ class Fleet:
         options = {} if is_previous_release else {"publish_loads": self._operator.update_loads}
         self._observer = observer.PodObserver(cache, self._operator.update_stats, **options)
         self._polled_at = self.api.seconds
+        self._cycled_at = -math.inf
 
     def set_pools(self, *pools: Body) -> None:
         """Declare node pools. They add a node only when a test does."""
         metadata = {"name": "pools", "namespace": "operator"}
         self.api.store({"kind": "ConfigMap", "metadata": metadata, "data": {"pools.yaml": json.dumps(pools)}})
+
+    def set_quota(self, name: str, gpus: int) -> None:
+        self.quotas[name] = gpus
+        metadata = {"namespace": name, "name": "gpus"}
+        self.api.store(
+            {"kind": "ResourceQuota", "metadata": metadata, "spec": {"hard": {f"requests.{GPU}": str(gpus)}}}
+        )
+
+    def count_quota_left(self, name: str) -> float:
+        pods = self.api.list_objects("Pod", name)
+        running = [pod for pod in pods if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed")]
+        return self.quotas.get(name, math.inf) - sum(map(count_gpus, running))
+
+    def _admit_pod(self, pod: Body) -> None:
+        if count_gpus(pod) > max(0, self.count_quota_left(pod["metadata"]["namespace"])):
+            raise KubeError("exceeded quota: gpus", 403)
 
     def add_node(self, name: str, gpu: GpuType | None = None, count: int = 1, **fields: Any) -> Machine:
         machine = self.nodes.machines[name] = Machine(name, gpu, count, **fields)
@@ -190,6 +216,7 @@ class Fleet:
             elif key[1] == name:
                 self.api.remove(key)
         self.loads.pop(name, None)
+        self.dropped.pop(name, None)
 
     def list_ensembles(self) -> list[str]:
         return [body["metadata"]["name"] for body in self.api.list_objects("InferenceEnsemble")]
@@ -241,7 +268,17 @@ class Fleet:
 
     async def _reconcile(self) -> None:
         await self._operator.list_all()
-        await self._operator.cycle()
+        if self._is_cycle_due():
+            self._operator._dirty.clear()
+            self._cycled_at = self.api.seconds
+            await self._operator.cycle()
+
+    def _is_cycle_due(self) -> bool:
+        """Return whether the real operator would wake up. A missing trigger or deadline thus delays it here too."""
+        cycles = getattr(self._operator, "_cycles", None)  # an earlier release has none
+        if cycles is None or self._operator._dirty.is_set():
+            return True
+        return self.api.seconds >= min(cycles.next_due(), self._cycled_at + _RESYNC_SECONDS)
 
     async def _run_round(self, seconds: float) -> None:
         await self._reconcile()
@@ -253,11 +290,17 @@ class Fleet:
             self._polled_at = self.api.seconds
             await self._observer.poll_all(None)
 
+    def _split_load(self, name: str, pods: int) -> list[float]:
+        if name not in self.single_connections:
+            return [1 / pods for _ in range(pods)]
+        period = int(self.api.seconds // _CONNECTION_SECONDS)
+        return [float(index == period % pods) for index in range(pods)]
+
     def _serve_requests(self, seconds: float) -> None:
         for name, rate in self.loads.items():
             pods = self.list_endpoints(name)
-            shares = zip(pods, self.compute_capacities(name), strict=True)
-            dropped = [self.traffic.serve(pod, rate / len(pods), capacity, seconds) for pod, capacity in shares]
+            shares = zip(pods, self._split_load(name, len(pods)), self.compute_capacities(name), strict=True)
+            dropped = [self.traffic.serve(pod, rate * share, capacity, seconds) for pod, share, capacity in shares]
             self.dropped[name] = sum(dropped) if pods else rate
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from support.sample_objects import Body
 
@@ -44,6 +45,21 @@ LARGE = Model("large", 30_000)
 """It fits only an A100."""
 
 
+class Failure(Enum):
+    """How the pods of a broken machine fail."""
+
+    CUDA = auto()
+    """The runtime exits with 69, if it has a GPU."""
+    HOOK = auto()
+    """The container runtime cannot start the container, and reports exit code 128."""
+    CREATE = auto()
+    """The pod stays in CreateContainerError."""
+    CRASH = auto()
+    """The process dies of a signal."""
+    HANG = auto()
+    """A serving pod runs, but never becomes ready. A profiling pod crashes."""
+
+
 @dataclass
 class Machine:
     """A node, with the facts that its Node object does not show."""
@@ -56,7 +72,8 @@ class Machine:
     core_rate: float = 50.0
     """Rows per second of one model on one core."""
     is_broken: bool = False
-    """Whether CUDA fails, although the node offers its GPUs."""
+    """Whether pods fail, although the node offers its devices."""
+    failure: Failure = Failure.CUDA
     slowdowns: dict[int, float] = field(default_factory=dict)
     """By GPU index, the factor by which it is slower than its type."""
     is_cordoned: bool = False
@@ -64,6 +81,9 @@ class Machine:
     @property
     def gpus(self) -> int:
         return self.count if self.gpu else 0
+
+    def is_broken_for(self, *, uses_gpu: bool) -> bool:
+        return self.is_broken and (uses_gpu or self.failure is not Failure.CUDA)
 
     def build_node(self) -> Body:
         labels = dict(self.labels)

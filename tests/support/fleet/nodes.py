@@ -9,7 +9,7 @@ from datetime import datetime
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests import labels
 from ensemble_runtime.util.termination_message import pack
-from support.fleet.hardware import BATCH_SIZE, GPU, Machine, Model
+from support.fleet.hardware import BATCH_SIZE, GPU, Failure, Machine, Model
 from support.sample_objects import Body
 from support.simulated_cluster import ApiServer, get_image, get_key, is_available, is_live
 
@@ -18,7 +18,17 @@ START_SECONDS = 10.0
 RESTART_SECONDS = 10.0
 CRASHING_IMAGE = "crashes-with-69"
 """A serving container with this image reports a device failure on every node."""
-_DEVICE_UNAVAILABLE, _OUT_OF_MEMORY = 69, 70
+MISTYPED_IMAGE = "mistyped"
+"""No registry has this image."""
+HANGING_IMAGE = "hangs"
+"""A serving container with this image never becomes ready."""
+_OUT_OF_MEMORY = 70
+_EXITS = {
+    Failure.CUDA: {"exitCode": 69, "message": "CUDA cannot be initialized"},
+    Failure.HOOK: {"exitCode": 128, "reason": "StartError", "message": "driver/library version mismatch"},
+    Failure.CRASH: {"exitCode": 139, "reason": "Error"},
+    Failure.HANG: {"exitCode": 139, "reason": "Error"},
+}
 _TERMINATION_SECONDS = 5.0
 
 
@@ -32,6 +42,11 @@ class Container:
     due: float
     """When its state next changes."""
     failures: int = 0
+    has_image: bool = False
+
+    @property
+    def is_on_broken_machine(self) -> bool:
+        return self.machine.is_broken_for(uses_gpu=bool(self.gpus))
 
 
 def is_profiler(pod: Body) -> bool:
@@ -61,6 +76,22 @@ def _selects(pod: Body, machine: Machine) -> bool:
     return all(machine.name in rule["values"] for term in terms for rule in term.get("matchFields", ()))
 
 
+def _find_failure(pod: Body, container: Container) -> Failure | None:
+    if container.is_on_broken_machine:
+        return container.machine.failure
+    if is_serving_pod(pod) and CRASHING_IMAGE in get_image(pod):
+        return Failure.CUDA
+    return Failure.HANG if is_serving_pod(pod) and HANGING_IMAGE in get_image(pod) else None
+
+
+def is_good_image(image: str) -> bool:
+    return not any(name in image for name in (CRASHING_IMAGE, MISTYPED_IMAGE, HANGING_IMAGE))
+
+
+def count_gpus(pod: Body) -> int:
+    return _get_requests(pod)[0]
+
+
 class Nodes:
     """Binds pods to machines, and runs them."""
 
@@ -71,6 +102,7 @@ class Nodes:
         """By digest."""
         self.containers: dict[str, Container] = {}
         """By pod UID."""
+        self.is_registry_down = False
 
     def list_free_gpus(self, machine: Machine) -> list[int]:
         used = {gpu for container in self._list_containers(machine) for gpu in container.gpus}
@@ -119,7 +151,7 @@ class Nodes:
     def _bind(self, pod: Body, container: Container) -> None:
         uid = pod["metadata"]["uid"]
         self.containers[uid] = container
-        status = {"phase": "Running", "podIP": uid, "conditions": []}
+        status = {"phase": "Pending", "podIP": uid, "conditions": []}
         self._api.update(pod, {"spec": {"nodeName": container.machine.name}, "status": status})
 
     def _terminate(self, pod: Body, container: Container | None) -> None:
@@ -128,21 +160,45 @@ class Nodes:
             self.remove_pod(pod)
 
     def _run(self, pod: Body, container: Container) -> None:
-        has_broken_gpu = container.machine.is_broken and bool(container.gpus)
-        if is_profiler(pod):
-            self._profile(pod, container, has_broken_gpu=has_broken_gpu)
-        elif not is_serving_pod(pod):
+        if not (is_profiler(pod) or is_serving_pod(pod)):
             return
-        elif has_broken_gpu or CRASHING_IMAGE in get_image(pod):
-            self._crash(pod, container)
+        failure = _find_failure(pod, container)
+        container.has_image |= not (self.is_registry_down or MISTYPED_IMAGE in get_image(pod))
+        if not container.has_image:
+            self._wait(pod, container, "ImagePullBackOff")
+        elif failure is Failure.CREATE and pod["status"]["phase"] == "Pending":
+            self._wait(pod, container, "CreateContainerError")
+        elif is_profiler(pod):
+            self._profile(pod, container, failure)
+        elif failure is Failure.HANG:
+            self._hang(pod, container)
+        elif failure is not None:
+            self._crash(pod, container, failure)
         elif not self._has_ready_shards(pod):
-            if is_available(pod):
-                self._api.update(pod, {"status": {"conditions": [self._build_ready("False")]}})
-        elif not is_available(pod):
-            running = {"name": "runtime", "started": True, "restartCount": container.failures, "state": {"running": {}}}
-            self._api.update(
-                pod, {"status": {"conditions": [self._build_ready("True")], "containerStatuses": [running]}}
-            )
+            self._set_running(pod, container, is_ready=False)
+        else:
+            self._set_running(pod, container, is_ready=True)
+
+    def _set_running(self, pod: Body, container: Container, *, is_ready: bool) -> None:
+        running = {"name": "runtime", "started": True, "restartCount": container.failures, "state": {"running": {}}}
+        status: Body = {"phase": "Running", "containerStatuses": [running]}
+        if is_available(pod) != is_ready:
+            status["conditions"] = [self._build_ready(str(is_ready))]
+        if not status.items() <= pod["status"].items():
+            self._api.update(pod, {"status": status})
+
+    def _hang(self, pod: Body, container: Container) -> None:
+        container.failures = max(container.failures, 2)
+        self._set_running(pod, container, is_ready=False)
+
+    def _wait(self, pod: Body, container: Container, reason: str) -> None:
+        waiting = {"name": "runtime", "state": {"waiting": {"reason": reason}}}
+        self._api.update(pod, {"status": {"containerStatuses": [waiting]}})
+        self._back_off(container)
+
+    def _back_off(self, container: Container) -> None:
+        container.due = self._api.seconds + min(300.0, RESTART_SECONDS * 2 ** min(container.failures, 5))
+        container.failures += 1
 
     def _has_ready_shards(self, pod: Body) -> bool:
         """Return False for a head whose replica has a member that no ready pod runs."""
@@ -159,27 +215,26 @@ class Nodes:
     def _build_ready(self, status: str) -> Body:
         return {"type": "Ready", "status": status, "lastTransitionTime": self._api.now.isoformat()}
 
-    def _crash(self, pod: Body, container: Container) -> None:
+    def _crash(self, pod: Body, container: Container, failure: Failure) -> None:
         waiting = {
             "name": "runtime",
             "restartCount": container.failures,
             "state": {"waiting": {"reason": "CrashLoopBackOff"}},
-            "lastState": {"terminated": {"exitCode": _DEVICE_UNAVAILABLE, "message": "CUDA cannot be initialized"}},
+            "lastState": {"terminated": _EXITS.get(failure, _EXITS[Failure.HOOK])},
         }
-        status: Body = {"containerStatuses": [waiting]}
+        status: Body = {"phase": "Running", "containerStatuses": [waiting]}
         if is_available(pod):
             status["conditions"] = [self._build_ready("False")]
         self._api.update(pod, {"status": status})
-        container.due = self._api.seconds + min(300.0, RESTART_SECONDS * 2**container.failures)
-        container.failures += 1
+        self._back_off(container)
 
-    def _profile(self, pod: Body, container: Container, *, has_broken_gpu: bool) -> None:
+    def _profile(self, pod: Body, container: Container, failure: Failure | None) -> None:
         config_map = self._api.objects["ConfigMap", *get_key(pod)[1:]]
         request = json.loads(config_map["data"]["request.json"])
         model = self.models[request["members"][0]["model"]["sha256"]]
         gpu = container.machine.gpu if container.gpus else None
-        if has_broken_gpu:
-            ended = {"exitCode": _DEVICE_UNAVAILABLE, "message": "CUDA cannot be initialized"}
+        if failure is not None:
+            ended = _EXITS.get(failure, _EXITS[Failure.HOOK])
         elif gpu is not None and model.memory_mib > gpu.memory_mib:
             ended = {"exitCode": _OUT_OF_MEMORY, "message": "out of memory"}
         else:

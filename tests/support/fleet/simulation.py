@@ -17,11 +17,18 @@ from typing import Any
 
 from ensemble_operator.manifests import labels
 from support.fleet.cluster import Fleet, simulate_fleet
-from support.fleet.hardware import A100, GPU_TYPES, L4, LARGE, SMALL, T4, Machine, Model
+from support.fleet.hardware import A100, GPU_TYPES, L4, LARGE, SMALL, T4, Failure, Machine, Model
 from support.fleet.invariants import InvariantError, Invariants
-from support.fleet.nodes import CRASHING_IMAGE, get_pod_set, is_serving_pod
+from support.fleet.nodes import (
+    CRASHING_IMAGE,
+    HANGING_IMAGE,
+    MISTYPED_IMAGE,
+    get_pod_set,
+    is_good_image,
+    is_serving_pod,
+)
 
-_STEPS = 14
+_STEPS = 16
 _MAX_NODES, _MAX_ENSEMBLES = 7, 5
 _QUIET_SECONDS = 2100.0
 """Longer than an ensemble first avoids a node, so that the moves back are seen too."""
@@ -31,9 +38,15 @@ _OBJECTIVES: tuple[dict[str, Any], ...] = (
     {"replicas": 2},
     {"replicas": 3},
     {"objective": {"goal": "FewestDevices", "rate": 5}},
+    {"objective": {"p99Ms": 400}},
     {"objective": {"p99Ms": 400}, "autoscaling": {"maxDevices": 4, "scaleDownSeconds": 60}},
+    {"objective": {"p99Ms": 400}, "autoscaling": {"maxDevices": 4, "scaleDownSeconds": 60, "scaleToZero": True}},
     {"objective": {"p99Ms": 400}, "autoscaling": {"minReplicas": 2, "maxDevices": 5, "scaleDownSeconds": 60}},
 )
+_FAILURES = (Failure.CUDA, *Failure)
+_IMAGES = (*["runtime"] * 7, CRASHING_IMAGE, MISTYPED_IMAGE, HANGING_IMAGE)
+_LULL_SECONDS = 1000.0
+"""Longer than the default progress deadline."""
 _LOADS = (0, 5, 150, 700, 1650, 3000)
 
 
@@ -67,7 +80,7 @@ class History:
 
     def _take_step(self) -> None:
         fleet = self._fleet
-        steps: list[Callable[[], None]] = [self._restart_operator]
+        steps: list[Callable[[], None]] = [self._restart_operator, self._toggle_registry, self._pause]
         if len(fleet.nodes.machines) < _MAX_NODES:
             steps += [self._add_node] * 2
         if len(fleet.list_ensembles()) < _MAX_ENSEMBLES:
@@ -76,7 +89,7 @@ class History:
             steps += [self._remove_node, self._break_or_repair, self._cordon, self._slow_down, self._run_other_job]
         if fleet.list_ensembles():
             steps += [self._delete_ensemble, self._change_load, self._scale, self._roll_out, self._roll_out]
-            steps += [self._delete_pod]
+            steps += [self._delete_pod, self._scale, self._skew_traffic, self._set_quota]
         self._random.choice(steps)()
 
     def _note(self, text: str) -> None:
@@ -94,8 +107,9 @@ class History:
 
     def _add_node(self) -> None:
         name = f"{self._random.choice('abc')}{next(self._numbers)}"  # names break ties between nodes
-        gpu = self._random.choice((A100, A100, L4, T4))
-        machine = self._fleet.add_node(name, gpu, self._random.randint(1, 3), is_broken=self._random.random() < 0.15)
+        gpu = self._random.choice((A100, A100, A100, A100, L4, L4, T4, T4, None))
+        health = {"is_broken": self._random.random() < 0.15, "failure": self._random.choice(_FAILURES)}
+        machine = self._fleet.add_node(name, gpu, self._random.randint(1, 3), **health)
         self._note(f"add {machine}")
 
     def _remove_node(self) -> None:
@@ -115,8 +129,36 @@ class History:
 
     def _slow_down(self) -> None:
         machine = self._pick_machine()
-        self._note(f"slow down a GPU of {machine.name}")
-        machine.slowdowns[self._random.randrange(machine.gpus)] = 8
+        if machine.gpus:
+            self._note(f"slow down a GPU of {machine.name}")
+            machine.slowdowns[self._random.randrange(machine.gpus)] = 8
+
+    def _toggle_registry(self) -> None:
+        nodes = self._fleet.nodes
+        nodes.is_registry_down = not nodes.is_registry_down
+        self._note(f"{'stop' if nodes.is_registry_down else 'start'} the registry")
+
+    def _pause(self) -> None:
+        """Let deadlines pass during a lull, after which the traffic returns."""
+        self._note("begin a lull")
+        fleet = self._fleet
+        loads = dict(fleet.loads)
+        fleet.loads.update(dict.fromkeys(loads, 0))
+        started = fleet.api.seconds
+        while fleet.api.seconds - started < _LULL_SECONDS:
+            self._run_round(is_quiet=True)
+        fleet.loads.update(loads)
+
+    def _skew_traffic(self) -> None:
+        name = self._pick_ensemble()
+        self._fleet.single_connections ^= {name}
+        self._note(f"send to {name} on {'one connection' if name in self._fleet.single_connections else 'many'}")
+
+    def _set_quota(self) -> None:
+        name = self._pick_ensemble()
+        gpus = self._random.randint(1, 4)
+        self._note(f"limit {name} to {gpus} GPUs")
+        self._fleet.set_quota(name, gpus)
 
     def _run_other_job(self) -> None:
         """Let another workload win the race for a GPU, after the operator has planned."""
@@ -135,6 +177,8 @@ class History:
         spec["rollout"] |= choose(({}, {}, {}, {"strategy": "Recreate"}, {"replan": "Never"}, {"maxSurge": 1}))
         spec |= choose(({}, {}, {}, {"placement": {"priorityClassName": "high"}, "preemption": "LowerPriority"}))
         profiled = choose(((), (A100,), (*GPU_TYPES.values(),)))
+        if models == (SMALL,) and "objective" not in spec and self._random.random() < 0.3:
+            spec["devices"] = {"kinds": ["CPU"], "max": 1}
         self._fleet.add_ensemble(name, *models, profiled=profiled, **spec)
         self._fleet.loads[name] = choose(_LOADS)
         types = [gpu.name for gpu in profiled]
@@ -159,14 +203,19 @@ class History:
 
     def _scale(self) -> None:
         name = self._pick_ensemble()
-        replicas = self._random.randint(1, 3)
-        if "autoscaling" not in self._fleet.get_ensemble(name)["spec"]:
-            self._note(f"scale {name} to {replicas}")
-            self._fleet.edit(name, replicas=replicas)
+        spec = self._fleet.get_ensemble(name)["spec"]
+        if "autoscaling" not in spec:
+            replicas = self._random.randint(0, 3)
+        elif spec["autoscaling"].get("scaleToZero"):
+            replicas = 1 - spec.get("replicas", 1)
+        else:
+            return
+        self._note(f"scale {name} to {replicas}")
+        self._fleet.edit(name, replicas=replicas)
 
     def _roll_out(self) -> None:
         name = self._pick_ensemble()
-        image = f"{CRASHING_IMAGE if self._random.random() < 0.25 else 'runtime'}:{next(self._numbers)}"
+        image = f"{self._random.choice(_IMAGES)}:{next(self._numbers)}"
         self._note(f"roll out {image} to {name}")
         self._fleet.roll_out(name, image)
 
@@ -175,9 +224,14 @@ class History:
         self._note("end the faults")
         for machine in self._fleet.nodes.machines.values():
             machine.slowdowns.clear()
+        self._fleet.nodes.is_registry_down = False
+        self._fleet.single_connections.clear()
         for name in self._fleet.list_ensembles():
-            if CRASHING_IMAGE in self._fleet.get_ensemble(name)["spec"].get("placement", {}).get("image", ""):
+            spec = self._fleet.get_ensemble(name)["spec"]
+            if not is_good_image(spec.get("placement", {}).get("image", "")):
                 self._fleet.roll_out(name, "runtime:repaired")
+            if spec.get("replicas") == 0:
+                self._fleet.edit(name, replicas=1)
 
     def _settle(self) -> bool:
         """Run until the pods on healthy nodes have not changed for a while. Return False if that does not happen."""
@@ -188,12 +242,14 @@ class History:
         while fleet.api.seconds - changed < _QUIET_SECONDS:
             if fleet.api.seconds - started > _SETTLING_SECONDS:
                 return False
-            is_quiet = fleet.api.seconds - changed > 60 and not self._is_any_pod_starting()
-            round_seconds = 100 if is_quiet else 10
-            fleet.run(round_seconds, round_seconds)
+            self._run_round(is_quiet=fleet.api.seconds - changed > 60)
             if pods != (pods := self._list_healthy_pods()):
                 changed = fleet.api.seconds
         return True
+
+    def _run_round(self, *, is_quiet: bool) -> None:
+        round_seconds = 100 if is_quiet and not self._is_any_pod_starting() else 10
+        self._fleet.run(round_seconds, round_seconds)
 
     def _is_any_pod_starting(self) -> bool:
         """Return whether a pod has yet to become ready or to fail twice. Long rounds would use up its deadline."""
@@ -201,13 +257,14 @@ class History:
         return any(is_serving_pod(pod) and self._fleet.nodes.is_starting(pod) for pod in pods)
 
     def _list_healthy_pods(self) -> set[str]:
-        """Return the UIDs of the serving pods, without those of replicas that have a pod on a broken node."""
+        """Return the UIDs of the serving pods. A replica with a pod on a broken node counts once, and for good."""
         pods = [pod for pod in self._fleet.api.list_objects("Pod") if is_serving_pod(pod)]
         broken_nodes = {name for name, machine in self._fleet.nodes.machines.items() if machine.is_broken}
         for pod in pods:
             if any(device.node in broken_nodes for device in labels.parse_devices(pod["metadata"]["annotations"])):
                 self._broken_sets.add(get_pod_set(pod))
-        return {pod["metadata"]["uid"] for pod in pods if get_pod_set(pod) not in self._broken_sets}
+        healthy = {pod["metadata"]["uid"] for pod in pods if get_pod_set(pod) not in self._broken_sets}
+        return healthy | {name for _, name in self._broken_sets}
 
 
 class _ErrorLog(logging.Handler):

@@ -1,4 +1,4 @@
-"""The requests of a simulated fleet. A Service spreads them evenly, and each pod counts its part."""
+"""The requests of a simulated fleet. Each pod counts its part."""
 
 from __future__ import annotations
 

@@ -111,7 +111,8 @@ def test_revision_that_fails_on_every_node_is_rolled_back(fleet, spare_nodes, tr
     fleet.run(150)
 
     assert fleet.get_status("model")["rollout"]["phase"] == "RolledBack"
-    assert fleet.list_serving_nodes("model") == ["home"] and len(list_avoided(fleet)) == tried
+    assert fleet.list_serving_nodes("model") == ["home"] and not list_avoided(fleet)
+    assert len(fleet.list_events("model", "DeviceFailure")) == tried
 
 
 def test_move_to_a_faster_bad_node_is_cancelled(fleet):

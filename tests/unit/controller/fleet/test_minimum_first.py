@@ -9,7 +9,11 @@ AUTOSCALED = {"objective": {"p99Ms": 200}, "autoscaling": {"maxDevices": 3}}
 URGENT = {"preemption": "LowerPriority", "placement": {"priorityClassName": "high"}}
 
 
-@pytest.mark.parametrize("older", [AUTOSCALED, {"replicas": 3}], ids=["autoscaled", "fixed"])
+@pytest.mark.parametrize(
+    "older",
+    [AUTOSCALED | {"autoscaling": {"minReplicas": 2, "maxDevices": 3}}, {"replicas": 3}],
+    ids=["autoscaled", "fixed"],
+)
 def test_replaced_node_goes_to_the_ensemble_that_is_down(fleet, older):
     fleet.add_node("spot", A100)
     fleet.add_node("stable", A100, 2)

@@ -3,7 +3,8 @@
 import pytest
 
 from support.fleet.hardware import A100, T4
-from support.fleet.nodes import is_serving_pod
+from support.fleet.nodes import MISTYPED_IMAGE, is_serving_pod
+from support.simulated_cluster import get_image
 
 pytestmark = pytest.mark.lengthy
 AUTOSCALED = {"objective": {"p99Ms": 200}, "autoscaling": {"maxDevices": 3, "scaleToZero": True}}
@@ -132,18 +133,102 @@ def test_ensemble_that_is_created_at_zero_is_profiled_before_it_wakes(fleet):
     assert list(map(is_serving_pod, fleet.api.created_pods)) == [True]
 
 
-def test_change_at_zero_applies_when_the_ensemble_wakes(fleet):
-    fleet.add_node("node", A100)
-    fleet.add_ensemble("e", **AUTOSCALED)
+def change_at_zero(fleet, image, gpus=2, **spec):
+    fleet.add_node("node", A100, gpus)
+    fleet.add_ensemble("e", rollout={"progressTimeoutSeconds": 60}, placement={"image": "runtime:good"}, **spec)
     fleet.run(30)
     scale(fleet, 0)
-
-    fleet.roll_out("e", "runtime:next")
+    fleet.roll_out("e", image)
     fleet.run(30)
+    fleet.api.created_pods.clear()
+
+
+def list_images(pods):
+    return [get_image(pod) for pod in pods]
+
+
+@EITHER_KIND
+@pytest.mark.parametrize("restarts", [False, True], ids=["same operator", "restarted operator"])
+def test_change_at_zero_rolls_out_after_the_last_good_revision_has_woken(fleet, spec, restarts):
+    change_at_zero(fleet, "runtime:next", **spec)
     assert_healthy_at_zero(fleet)
+    rollout = fleet.get_status("e")["rollout"]
+    condition = fleet.get_condition("e", "UpToDate")
+    assert condition["reason"] == "RolloutDeferred" and rollout["version"] in condition["message"]
+    assert rollout["candidate"] != rollout["version"]
+    if restarts:
+        fleet.restart_operator()
+
+    fleet.edit("e", replicas=1)
+    fleet.run(10)
+    assert fleet.get_condition("e", "UpToDate")["status"] == "False"
+    fleet.run(50)
+
+    assert list_images(fleet.api.created_pods) == ["runtime:good", "runtime:next"]
+    assert list_images(fleet.list_endpoints("e")) == ["runtime:next"]
+    assert fleet.get_condition("e", "UpToDate")["reason"] == "AsAskedFor"
+
+
+@EITHER_KIND
+def test_bad_change_at_zero_causes_no_outage(fleet, spec):
+    change_at_zero(fleet, MISTYPED_IMAGE, **spec)
+    scale(fleet, 1)
+    counts = []
+    fleet.after_round = lambda: counts.append(len(fleet.list_endpoints("e")))
+
+    fleet.run(90)
+
+    assert min(counts) == 1 and fleet.get_status("e")["rollout"]["phase"] == "RolledBack"
+
+
+def test_change_that_arrives_with_the_wake_is_deferred_too(fleet):
+    change_at_zero(fleet, "runtime:good")
+
+    fleet.edit("e", replicas=1, placement={"image": MISTYPED_IMAGE})
+    fleet.run(20)
+
+    assert list_images(fleet.list_endpoints("e")) == ["runtime:good"]
+
+
+def test_change_starts_if_the_last_good_revision_fails(fleet):
+    change_at_zero(fleet, "runtime:next")
+    fleet.nodes.is_registry_down = True
+    fleet.edit("e", replicas=1)
+    fleet.run(15)
+
+    fleet.nodes.is_registry_down = False
+    fleet.run(30)
+
+    assert list_images(fleet.api.created_pods) == ["runtime:good", "runtime:next"]
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["old pool is full", "old pool is gone"])
+def test_change_starts_if_only_it_has_devices(fleet, is_removed):
+    fleet.add_node("old", A100, labels={"pool": "old"})
+    fleet.add_ensemble("e", placement={"nodeSelector": {"pool": "old"}}, **AUTOSCALED)
+    fleet.run(30)
+    scale(fleet, 0)
+    fleet.add_foreign_pod("old")
+    if is_removed:
+        fleet.remove_node("old")
+    fleet.add_node("new", A100, labels={"pool": "new"})
+    fleet.edit("e", placement={"nodeSelector": {"pool": "new"}})
 
     scale(fleet, 1)
-    assert [pod["spec"]["containers"][0]["image"] for pod in fleet.list_endpoints("e")] == ["runtime:next"]
+
+    assert fleet.list_serving_nodes("e") == ["new"]
+
+
+def test_change_after_a_wake_does_not_wait_for_the_last_good_revision(fleet):
+    change_at_zero(fleet, "runtime:good")
+    scale(fleet, 1)
+    fleet.api.created_pods.clear()
+
+    fleet.api.terminate(*fleet.list_pods("e"))
+    fleet.roll_out("e", "runtime:next")
+    fleet.run(30)
+
+    assert list_images(fleet.api.created_pods) == ["runtime:next"]
 
 
 def test_last_good_spec_stops_and_wakes_while_the_desired_one_is_invalid(fleet):

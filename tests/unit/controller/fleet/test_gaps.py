@@ -1,0 +1,101 @@
+"""Serving pods stop last: no timeout, earlier failure or scale-down permits a gap while a device is free."""
+
+import pytest
+
+from ensemble_operator.controller.kube.client import KubeError
+from support.fleet.hardware import A100, T4
+from support.fleet.nodes import MISTYPED_IMAGE
+
+DEADLINE = 60
+
+
+def count_endpoints(fleet):
+    """Return a list that gets the number of endpoints after each round."""
+    counts = []
+    fleet.after_round = lambda: counts.append(len(fleet.list_endpoints("model")))
+    return counts
+
+
+def start_model(fleet, gpu=A100, count=1, **spec):
+    fleet.add_node("home", gpu, count)
+    fleet.add_ensemble("model", **{"rollout": {"progressTimeoutSeconds": DEADLINE}} | spec)
+    fleet.run(30)
+
+
+def test_missed_deadline_of_a_second_replica_costs_the_next_rollout_no_surge(fleet):
+    start_model(fleet, count=8)
+    counts = count_endpoints(fleet)
+    fleet.nodes.is_registry_down = True
+    fleet.edit("model", replicas=2)
+    fleet.run(DEADLINE + 20)
+
+    fleet.edit("model", replicas=1, placement={"image": "runtime:2"})
+    fleet.run(DEADLINE + 40)
+
+    assert min(counts) == 1
+
+
+def test_timeout_of_a_move_costs_the_next_rollout_no_surge(fleet):
+    start_model(fleet, T4, count=2)
+    counts = count_endpoints(fleet)
+    fleet.nodes.is_registry_down = True
+    fleet.add_node("faster", A100)
+    fleet.run(DEADLINE + 20)
+    assert len(fleet.list_pods("model")) == 1, "the move was cancelled"
+
+    fleet.nodes.is_registry_down = False
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(40)
+
+    assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "Complete"
+
+
+def test_quota_error_of_an_earlier_change_costs_the_next_rollout_no_surge(fleet):
+    def reject(pod):
+        raise KubeError("exceeded quota: pods", 403)
+
+    start_model(fleet, count=3)
+    counts = count_endpoints(fleet)
+    admit, fleet.api.admit_pod = fleet.api.admit_pod, reject
+    fleet.edit("model", replicas=2)
+    fleet.run(10)
+
+    fleet.api.admit_pod = admit
+    fleet.edit("model", replicas=1, placement={"image": "runtime:2"})
+    fleet.run(40)
+
+    assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "Complete"
+
+
+@pytest.mark.parametrize("gpus", [3, 4])
+@pytest.mark.parametrize("seconds", [0, 5, 10, 20, 30])
+def test_scale_down_during_a_rollout_leaves_a_replica(fleet, gpus, seconds):
+    start_model(fleet, count=gpus, replicas=3, rollout={"maxSurge": 1})
+    counts = count_endpoints(fleet)
+
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(seconds)
+    fleet.edit("model", replicas=1)
+    fleet.run(60)
+
+    assert min(counts) == 1 and len(fleet.list_pods("model")) == 1
+    assert fleet.get_condition("model", "UpToDate")["status"] == "True"
+
+
+def test_scale_down_with_a_bad_image_leaves_a_replica(fleet):
+    start_model(fleet, count=2, replicas=2)
+    counts = count_endpoints(fleet)
+
+    fleet.edit("model", replicas=1, placement={"image": MISTYPED_IMAGE})
+    fleet.run(DEADLINE + 60)
+
+    assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "RolledBack"
+
+
+def test_only_replica_without_a_spare_device_is_still_replaced(fleet):
+    start_model(fleet)
+
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(40)
+
+    assert fleet.get_status("model")["rollout"]["phase"] == "Complete"
