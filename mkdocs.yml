@@ -116,6 +116,7 @@ nav:
       - design/planner.md
       - design/reconcile.md
       - design/operator.md
+      - design/recovery.md
       - design/inventory.md
       - design/model-fusion.md
       - design/partitioning.md

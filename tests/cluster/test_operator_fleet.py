@@ -24,6 +24,8 @@ NODES = (
     gpu_node("fleet-t4-2", T4, count=1, memory_mib=15360, labels={"type": "t4"}),
 )
 ON_T4 = {"nodeSelector": {"type": "t4"}}
+WRONG_PULL_SECRET = {"imagePullSecrets": [{"name": "wrong"}]}
+"""The simulated kubelets fail to pull the image of such a pod."""
 
 
 def list_serving_nodes(space: Space, name: str) -> list[str]:
@@ -106,3 +108,61 @@ def test_small_model_leaves_the_only_large_gpu(space: Space) -> None:
     space.wait("large", "UpToDate")
     assert list_serving_nodes(space, "large") == ["fleet-a100"] and list_serving_nodes(space, "small") == ["fleet-t4-1"]
     assert not [event for event in space.events() if event["reason"] == "DoesNotFit"]
+
+
+def test_pod_leaves_a_node_that_cannot_start_its_container(space: Space, kwok: Kwok) -> None:
+    space.profiles("a", device_type=T4)
+    space.apply("digits", {"a": 1.0}, placement=ON_T4)
+    space.wait("digits", "UpToDate")
+    (pod,) = space.pods("digits")
+
+    kwok.crash(pod, 128, "nvidia-container-cli: driver/library version mismatch")
+
+    wait_for(lambda: list_serving_nodes(space, "digits") == ["fleet-t4-2"], "a ready pod on the other node")
+    _, reason, message = space.condition("digits", "NodesAvoided")
+    assert reason == "StartError" and "version mismatch" in message
+
+
+def test_missed_deadline_costs_the_next_rollout_no_surge(space: Space, kwok: Kwok) -> None:
+    space.profiles("a", device_type=T4)
+    settings = {"placement": ON_T4, "rollout": {"progressTimeoutSeconds": 3}}
+    space.apply("digits", {"a": 1.0}, replicas=2, **settings)
+    space.wait("digits", "UpToDate")
+    kept, failing = space.pods("digits")
+    kwok.crash(failing, 1)
+    wait_for(lambda: failing["metadata"]["uid"] not in space.list_pod_uids("digits"), "the end of its deadline")
+    space.apply("digits", {"a": 1.0}, **settings)
+    wait_for(lambda: space.list_pod_uids("digits") == {kept["metadata"]["uid"]}, "one replica")
+
+    space.apply("digits", {"a": 1.0}, **settings | {"placement": ON_T4 | WRONG_PULL_SECRET})
+
+    space.wait_for_events("RolledBack")
+    assert kept["metadata"]["uid"] in space.list_pod_uids("digits")
+
+
+def test_replicas_that_cannot_pull_give_way_to_an_ensemble_without_one(space: Space) -> None:
+    space.profiles("a", device_type=T4)
+    space.apply("pull-fails", {"a": 1.0}, replicas=2, placement=ON_T4)
+    space.wait("pull-fails", "Degraded")
+
+    space.apply("digits", {"a": 1.0}, placement=ON_T4)
+
+    space.wait("digits", "UpToDate")
+    (event,) = space.wait_for_events("SurplusReclaimed")
+    assert event["involvedObject"]["name"] == "pull-fails"
+
+
+def test_ensemble_wakes_with_its_last_good_revision(space: Space) -> None:
+    space.profiles("a", device_type=T4)
+    space.apply("digits", {"a": 1.0}, placement=ON_T4)
+    space.wait("digits", "UpToDate")
+    space.apply("digits", {"a": 1.0}, replicas=0, placement=ON_T4)
+    wait_for(lambda: not space.pods("digits"), "no pods")
+    space.apply("digits", {"a": 1.0}, replicas=0, placement=ON_T4 | WRONG_PULL_SECRET)
+    space.wait("digits", "UpToDate")
+    assert space.condition("digits", "UpToDate")[1] == "RolloutDeferred"
+
+    space.apply("digits", {"a": 1.0}, placement=ON_T4 | WRONG_PULL_SECRET)
+
+    space.wait("digits", "Degraded")
+    assert len(list_serving_nodes(space, "digits")) == 1

@@ -116,4 +116,5 @@ def _describe_failure(victim: Victim | None, error: EnsembleError) -> str:
     if victim is None:
         return f"preemption is postponed because the new pod would be rejected: {error}"
     status = error.status if isinstance(error, KubeError) else 0
-    return f"the eviction of another ensemble's pod was denied (HTTP {status}), usually by a PodDisruptionBudget"
+    kind = "lower-priority" if victim.is_outranked else "surplus"
+    return f"the eviction of a {kind} pod was denied (HTTP {status}), usually by a PodDisruptionBudget"

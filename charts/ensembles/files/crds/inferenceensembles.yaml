@@ -2433,8 +2433,8 @@ spec:
                     type: string
                   progressTimeoutSeconds:
                     default: 900
-                    description: If no pod becomes ready for this long, the rollout fails and the previous revision serves.
-                      A pod of a revision that has served before is replaced if it stays unready for this long.
+                    description: A pod that stays unready for this long is replaced, on another node if possible. A new revision
+                      fails, and the previous one serves, if its pod has no other node or has failed on three.
                     maximum: 86400
                     minimum: 1
                     type: integer

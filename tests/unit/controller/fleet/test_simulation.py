@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from support.fleet.harmful_histories import HISTORIES, run_history
 from support.fleet.simulation import simulate
 from support.releases import ROOT, extract_release
 from support.seeds import read_seed
@@ -15,6 +16,7 @@ FIRST_SEED = read_seed() or 0
 SEEDS_THAT_FOUND_FAULTS = (10, 1013, 1042, 1048)
 SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 20), *SEEDS_THAT_FOUND_FAULTS})
 RELEASE_WITH_FINDINGS = "5f9acb54"
+RELEASE_THAT_DID_HARM = "f7ceee30"
 PREEMPTION_HISTORY = """
 from support.fleet.cluster import simulate_fleet
 from support.fleet.hardware import A100
@@ -33,8 +35,8 @@ print(*invariants.violations)
 """A history that is too rare among the random ones."""
 
 
-def run_with_earlier_release(directory, *arguments):
-    source = extract_release(RELEASE_WITH_FINDINGS, directory)
+def run_with_earlier_release(directory, *arguments, release=RELEASE_WITH_FINDINGS):
+    source = extract_release(release, directory)
     paths = (source / "operator", source / "runtime", ROOT / "tests")
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
     return subprocess.run([sys.executable, *arguments], env=environment, capture_output=True, text=True, check=False)
@@ -65,3 +67,16 @@ def test_invariants_find_the_preemption_order_of_an_earlier_release(tmp_path):
     run = run_with_earlier_release(tmp_path, "-c", PREEMPTION_HISTORY)
 
     assert "younger lost its only replica, and older kept several" in run.stdout, run.stdout + run.stderr
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("invariant", HISTORIES)
+def test_history_that_did_harm_does_none(invariant):
+    assert run_history(invariant) == []
+
+
+@pytest.mark.lengthy
+def test_invariants_find_the_harm_of_an_earlier_release(tmp_path):
+    run = run_with_earlier_release(tmp_path, "-m", "support.fleet.harmful_histories", release=RELEASE_THAT_DID_HARM)
+
+    assert run.stdout.splitlines() == list(HISTORIES), run.stdout + run.stderr
