@@ -77,7 +77,11 @@ class Preemptor:
             return False
         pods = self._cache.list_managed_pods().values()
         owners = {pod.owner for pod in pods if pod.uid in reclaimed}
-        return any(would_leave_gap((pod for pod in pods if pod.owner == owner), reclaimed) for owner in owners)
+        for owner in owners:
+            siblings = [pod for pod in pods if pod.owner == owner]
+            if would_leave_gap(siblings, reclaimed):
+                return True
+        return False
 
     def _list_new_objects(self, objects: Sequence[Object], plan: Plan, settings: PodSettings) -> list[Object]:
         """Return what the API server must admit before a replica runs. A DRA quota applies to claims, not to pods."""

@@ -178,11 +178,8 @@ class ProfilingManager:
             now: Seconds of a monotonic clock.
             foreign_namespaces: Namespaces that another operator manages.
         """
-        existing = {
-            pod_key: pod
-            for pod_key, pod in cache.list_managed_pods().items()
-            if pod.is_profiler and pod_key[0] not in foreign_namespaces
-        }
+        profilers = {pod_key: pod for pod_key, pod in cache.list_managed_pods().items() if pod.is_profiler}
+        existing = {pod_key: pod for pod_key, pod in profilers.items() if pod_key[0] not in foreign_namespaces}
         wanted, apply = self._desired_pods(waiting, existing, cache, settings, now)
         moved = _list_moved_pods(waiting)
         nodes = {name: node for (_, name), node in cache.all(NODES).items()}
@@ -190,8 +187,7 @@ class ProfilingManager:
         delete: list[ProfilingDeletion] = []
         for pod_key, pod in sorted(existing.items()):
             is_lost = _is_lost(pod, nodes)
-            has_started = bool(pod.node) and (pod.done or pod.problem is None)
-            must_leave = is_lost or (pod_key in moved and not has_started)
+            must_leave = is_lost or (pod_key in moved and not _has_started(pod))
             if must_leave:
                 delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid, lost=is_lost))
             if must_leave or pod.deleting:
@@ -289,6 +285,10 @@ def _list_moved_pods(waiting: Iterable[ProfilingRequest]) -> set[ObjectKey]:
         for missing in request.profiling.missing
         if missing.measuring and missing.device is not None
     }
+
+
+def _has_started(pod: ManagedPod) -> bool:
+    return bool(pod.node) and (pod.done or pod.problem is None)
 
 
 def _waits_for_image(missing: MissingProfile) -> bool:

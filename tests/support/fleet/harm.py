@@ -110,7 +110,10 @@ class MinimumsBeforeSurplus:
         decision = facts.decisions[name]
         if not (facts.count_minimum(name) and facts.uses_gpus(name) and facts.count_devices_needed(name) == 1):
             return False
-        fails_everywhere = len(decision.placement.node_faults) >= NODES_TO_BLAME
+        faults = decision.placement.node_faults.values()
+        if not decision.profiling.missing:  # a model that is too large for some devices must still reclaim others
+            faults = [fault for fault in faults if fault.pod_revision]
+        fails_everywhere = len(faults) >= NODES_TO_BLAME
         is_in_backoff = any(profile.last_error for profile in decision.profiling.missing)
         if fails_everywhere or is_in_backoff or not facts.has_quota(name):
             return False

@@ -109,10 +109,10 @@ class Nodes:
         return [gpu for gpu in range(machine.gpus) if gpu not in used]
 
     def is_starting(self, pod: Body) -> bool:
-        """Return whether a pod is about to be scheduled, to become ready, or to fail for the first or second time."""
+        """Return whether a pod is about to be scheduled, to become ready, to be collected, or to fail once or twice."""
         container = self.containers.get(pod["metadata"]["uid"])
         if container is None:
-            return "status" not in pod
+            return "status" not in pod or pod["status"]["phase"] in ("Succeeded", "Failed")
         return not is_available(pod) and container.failures < 2 and is_live(pod) and self._has_ready_shards(pod)
 
     def remove_pod(self, pod: Body) -> None:
@@ -202,7 +202,7 @@ class Nodes:
 
     def _has_ready_shards(self, pod: Body) -> bool:
         """Return False for a head whose replica has a member that no ready pod runs."""
-        if pod["metadata"]["labels"][labels.ROLE] != labels.HEAD:
+        if pod["metadata"]["labels"].get(labels.ROLE) != labels.HEAD:
             return True
         namespace = pod["metadata"]["namespace"]
         ensemble = self._api.objects["InferenceEnsemble", namespace, namespace]

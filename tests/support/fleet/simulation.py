@@ -25,6 +25,7 @@ from support.fleet.nodes import (
     MISTYPED_IMAGE,
     get_pod_set,
     is_good_image,
+    is_profiler,
     is_serving_pod,
 )
 
@@ -254,7 +255,8 @@ class History:
     def _is_any_pod_starting(self) -> bool:
         """Return whether a pod has yet to become ready or to fail twice. Long rounds would use up its deadline."""
         pods = self._fleet.api.list_objects("Pod")
-        return any(is_serving_pod(pod) and self._fleet.nodes.is_starting(pod) for pod in pods)
+        own = (pod for pod in pods if is_serving_pod(pod) or is_profiler(pod))
+        return any(map(self._fleet.nodes.is_starting, own))
 
     def _list_healthy_pods(self) -> set[str]:
         """Return the UIDs of the serving pods. A replica with a pod on a broken node counts once, and for good."""

@@ -47,6 +47,11 @@ class AdoptedPod:
     """The files that its sidecars download, each with its Secret."""
     cannot_pull: bool = False
 
+    @property
+    def is_available(self) -> bool:
+        """Whether it is a ready serving pod that is not terminating."""
+        return self.serving and self.ready
+
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
     """Parse a pod's allocation state. Return None if its annotations are malformed."""

@@ -44,9 +44,9 @@ def keep_serving_replica(
 
 def would_leave_gap(pods: Iterable[ManagedPod], removed: Collection[str]) -> bool:
     """Return whether an ensemble serves, and would stop if it lost the pods with these UIDs."""
-    pods = tuple(pods)
-    serving = {pod.replica for pod in pods if pod.is_in_service and pod.is_available}
-    stopped = {pod.replica for pod in pods if pod.uid in removed and pod.is_available}
+    available = [pod for pod in pods if pod.is_available]
+    serving = {pod.replica for pod in available if pod.is_in_service}
+    stopped = {pod.replica for pod in available if pod.uid in removed}
     return bool(serving) and serving <= stopped
 
 
@@ -73,7 +73,8 @@ def _can_start_beside(wanted: Sequence[DesiredPodSet], pod_set: _PodSet) -> bool
 def _is_freeing_devices(pods: Sequence[RunningPod], removed: Collection[str], kept: _PodSet) -> bool:
     """Return whether other pods are about to free devices, to which the scheduler can then move the replacement."""
     for pod in pods:
-        is_leaving = (pod.deleting or pod.name in removed) and not (pod.stuck or pod.lost or pod.ended)
-        if is_leaving and pod.devices and pod not in kept:
+        is_leaving = pod.deleting or pod.name in removed
+        frees_nothing = pod.stuck or pod.lost or pod.ended or not pod.devices
+        if is_leaving and not frees_nothing and pod not in kept:
             return True
     return False

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import Decision, NodeFault
 from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 
@@ -68,37 +68,52 @@ def judge_new_revision(
     revision that works nowhere fails after `NODES_TO_BLAME` nodes.
     """
     revision = decision.rollout.pod_revision
-    faults = {
-        node: fault
-        for node, fault in decision.placement.node_faults.items()
-        if fault.pod_revision == revision and not fault.is_rejection
-    }
-    failed_uids = {uid for fault in faults.values() for uid in fault.pods}
-    failed_pods = [pod for pod in pods.values() if pod.uid in failed_uids and not pod.ready]
-    if failed_pods and len(faults) >= NODES_TO_BLAME and not has_ready_head(pods, revision):
-        problem = failed_pods[0].problem or _PROBE_FAILS
-        return Progress(late=f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {problem}")
+    faults = _select_failures(decision)
+    everywhere = _describe_failure_everywhere(pods, revision, faults)
+    if everywhere is not None:
+        return Progress(late=everywhere)
     if progress.late_pod is None:
         return progress
 
     overdue = [pods[name] for name in progress.overdue]
-    if _is_serving_enough(pods, revision, overdue, min_replicas):
+    heads = [pod for pod in pods.values() if pod.is_head]
+    serving = [pod for pod in heads if pod.is_available]
+    if _is_serving_enough(serving, revision, overdue, min_replicas):
         return Progress(complete=True, overdue=progress.overdue)
-    # An ensemble that is down returns to the last good revision, and does not wait for another deadline.
-    is_down = not any(pod.is_head and pod.is_available for pod in pods.values())
     for pod in overdue:
-        may_move = pod.uid not in failed_uids and pod.node not in faults
-        if may_move and (pod.has_node_error or not is_down):
+        # An ensemble that is down returns to the last good revision, and does not wait for another deadline.
+        is_worth_a_move = bool(serving) or pod.has_node_error
+        if is_worth_a_move and pod.node not in faults:
             return Progress(overdue=progress.overdue)
     return progress
 
 
+def _select_failures(decision: Decision) -> dict[str, NodeFault]:
+    """Return the faults of the nodes on which a pod of the desired revision has run and failed."""
+    failures = {}
+    for node, fault in decision.placement.node_faults.items():
+        if fault.pod_revision == decision.rollout.pod_revision and not fault.is_rejection:
+            failures[node] = fault
+    return failures
+
+
+def _describe_failure_everywhere(
+    pods: Mapping[str, ManagedPod], revision: str | None, faults: Mapping[str, NodeFault]
+) -> str | None:
+    """Return a message if a revision serves nowhere, and has failed on enough nodes to be the cause itself."""
+    if len(faults) < NODES_TO_BLAME or has_ready_head(pods, revision):
+        return None
+    for pod in pods.values():
+        if pod.node in faults and pod.uid in faults[pod.node].pods:
+            return f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {pod.problem or _PROBE_FAILS}"
+    return None
+
+
 def _is_serving_enough(
-    pods: Mapping[str, ManagedPod], revision: str | None, overdue: list[ManagedPod], min_replicas: int
+    serving: list[ManagedPod], revision: str | None, overdue: list[ManagedPod], min_replicas: int
 ) -> bool:
     """Return whether a revision has replaced the old one, and lacks only surplus replicas or those on broken nodes."""
-    serving = [pod for pod in pods.values() if pod.is_head and pod.is_available]
-    if not serving or any(pod.revision != revision for pod in serving):
+    if {pod.revision for pod in serving} != {revision}:
         return False
     if len({pod.replica for pod in serving}) >= min_replicas:
         return True
@@ -130,13 +145,18 @@ def check_progress(
         return Progress(complete=bool(names))
     start = _parse_time(began, now)
     last = max([start, *(_parse_time(pod.ready_since, start) for pod in ready)])
-    waiting = {name: since for pod_set in wanted for name, since in _unready_pods(pod_set, found, last)}
-    if not waiting:
-        return Progress()
-    ages = {name: (now - since).total_seconds() for name, since in waiting.items()}
-    patience = _compute_patience({name: found[name] for name in ages}, timeout)
+    ages = {}
+    for pod_set in wanted:
+        for name, since in _unready_pods(pod_set, found, last):
+            ages[name] = (now - since).total_seconds()
+    return _check_ages(ages, pods, timeout) if ages else Progress()
+
+
+def _check_ages(ages: Mapping[str, float], pods: Mapping[str, ManagedPod], timeout: float) -> Progress:
+    """Return the progress of unready pods, given the seconds on the timer of each."""
+    patience = _compute_patience({name: pods[name] for name in ages}, timeout)
     overdue = tuple(sorted(name for name in patience if ages[name] >= patience[name]))
-    slowest = min(waiting, key=lambda name: (waiting[name], name))
+    slowest = min(ages, key=lambda name: (-ages[name], name))
     seconds_left = [timeout - ages[slowest], *(patience[name] - ages[name] for name in patience)]
     due = min((seconds for seconds in seconds_left if seconds > 0), default=None)
     if ages[slowest] < timeout:

@@ -313,8 +313,7 @@ class _StepBuilder:
         self._stop_old_pods(limit, budget=len(self._available) - (desired - limit))
         names = ", ".join(map(_join_names, self._must_stop))
         if self._strategy is not Strategy.RECREATE:
-            only_failed_pods_stop = all(pod.unhealthy and not pod.ready for old in self._must_stop for pod in old)
-            if is_surging or only_failed_pods_stop:
+            if is_surging or all(map(_has_failed, self._must_stop)):
                 return None
             if limit == 0:
                 self._blocked = "maxUnavailable is 0, and no spare device allows a surge"
@@ -352,6 +351,10 @@ def _join_names(pods: Iterable[RunningPod]) -> str:
 
 def _is_serving(pods: Iterable[RunningPod]) -> bool:
     return any(pod.head and pod.is_available for pod in pods)
+
+
+def _has_failed(pods: Sequence[RunningPod]) -> bool:
+    return any(pod.unhealthy for pod in pods) and not _is_serving(pods)
 
 
 def _is_set_ready(pod_set: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -11,7 +11,7 @@ from ensemble_operator.api.rollout import Mode, Strategy
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
 from ensemble_operator.api.signature import list_breaking_changes
 from ensemble_operator.api.status import PROMOTE, UNDECIDED_PHASES
-from ensemble_operator.controller.decision import Candidate, PendingSpec, Rollback, RolloutDecision
+from ensemble_operator.controller.decision import Candidate, NodeFault, PendingSpec, Rollback, RolloutDecision
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord, to_canonical_json
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.candidates import ServedSpec, begin_rollout
@@ -95,27 +95,36 @@ class VersionSelector:
             return self._offer_candidate(begun, good)
         return Selection(spec, self._build_rollout(digests, version, begun, good=good))
 
-    def defer_until_woken(self, selection: Selection, failed_revisions: Container[str]) -> Selection:
-        """Return the selection with the version to wake with, if the desired one has never served.
-
-        The wake ends when a pod of the last good version is ready or has failed. The change may be the remedy then.
-        """
+    def defer_until_woken(self, selection: Selection, faults: Iterable[NodeFault]) -> Selection:
+        """Return the selection with the version to wake with, if the desired one has never served."""
+        rollout = selection.rollout
+        is_change = not selection.has_served or rollout.candidate is not None
+        if not is_change or rollout.pod_revision is None or selection.spec.mode is Mode.PLAN_ONLY:
+            return selection
         stored = find_last_good(self.history)
-        is_scaled_to_zero = stored is not None and bool(stored.warm_nodes)
-        is_change = not selection.has_served or selection.rollout.candidate is not None
-        if not (is_scaled_to_zero and is_change) or selection.spec.mode is Mode.PLAN_ONLY:
+        if stored is None or not self._is_waking(stored, faults):
             return selection
         good = self._restore(stored, selection.spec)
-        if good is None or good.record.pod_revision in failed_revisions:
+        desired = rollout.pending or PendingSpec(selection.spec, rollout.digests, RolloutState())
+        if good is None or hash_version(desired.spec, desired.digests) == good.version:
             return selection
+        return replace(selection, rollout=replace(rollout, wakes_with=good.version))
+
+    def _is_waking(self, good: SpecRevisionRecord, faults: Iterable[NodeFault]) -> bool:
+        """Return whether the ensemble was scaled to zero, and no pod has become ready or failed since.
+
+        If the last good revision fails, the change may be the remedy, and must not wait.
+        """
+        if not good.warm_nodes:
+            return False
+        for fault in faults:
+            if fault.pod_revision == good.pod_revision and fault.pods and not fault.is_rejection:
+                return False
         for pod in self.pods:
             is_starting = not pod.ready and (pod.healthy or not pod.bound)
-            if pod.serving and not (is_starting and pod.pod_revision == good.record.pod_revision):
-                return selection
-        desired = selection.rollout.pending or PendingSpec(selection.spec, selection.rollout.digests, RolloutState())
-        if selection.rollout.pod_revision is None or hash_version(desired.spec, desired.digests) == good.version:
-            return selection
-        return replace(selection, rollout=replace(selection.rollout, wakes_with=good.version))
+            if pod.serving and not (is_starting and pod.pod_revision == good.pod_revision):
+                return False
+        return True
 
     def find_breaking_change(self, spec: EnsembleSpec, spec_revision: SpecRevision | None) -> str | None:
         """Return how the desired spec would break the clients of the last good one, or None."""

@@ -8,7 +8,7 @@ from collections.abc import Collection, Container, Iterable, Mapping
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.decision import QUEUED, ClusterIndex, NodeFault
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
-from ensemble_operator.controller.scheduler.demand import HeldDevices, find_held_devices
+from ensemble_operator.controller.scheduler.demand import HeldDevices, find_held_devices, find_replicas_of_pods
 from ensemble_operator.controller.scheduler.pod_index import PodIndex
 from ensemble_operator.controller.scheduler.request import Replica
 from ensemble_operator.inventory.node import Node
@@ -27,15 +27,16 @@ def find_avoided_nodes(uid: str, cluster: ClusterIndex, pods: PodIndex, nodes: I
         use = cluster.state.pods[pods.keys[pod.uid]].use
         if use is not None and use.nominated:
             nominated.update(node for node, _ in use.holds or ())
-    avoided = {node for node, fault in faults.items() if not (fault.is_rejection and node in nominated)}
-    return _expand_pools(frozenset(avoided - {QUEUED}), nodes)
+    rejecting = {node for node, fault in faults.items() if fault.is_rejection}
+    return _expand_pools(frozenset(faults) - (rejecting & nominated) - {QUEUED}, nodes)
 
 
 def _expand_pools(avoided: frozenset[str], nodes: Iterable[Node]) -> frozenset[str]:
     """Add the planned nodes of every pool that failed to scale up."""
     if not any(name.endswith("/*") for name in avoided):
         return avoided
-    return avoided | {n.name for n in nodes if n.pool is not None and make_pool_wildcard(n.pool) in avoided}
+    pools = {node.name: node.pool for node in nodes if node.pool is not None}
+    return avoided | {name for name, pool in pools.items() if make_pool_wildcard(pool) in avoided}
 
 
 def find_suspect_nodes(cluster: ClusterIndex) -> frozenset[str]:
@@ -72,6 +73,14 @@ def find_stuck_replicas(
     return frozenset(stuck)
 
 
+def find_slow_replicas(
+    held: Mapping[int, Replica], pods: Iterable[AdoptedPod], faults: Mapping[str, NodeFault]
+) -> frozenset[int]:
+    """Return the replicas that are to be replaced, and are still planned on the devices of their slow pod."""
+    slow_uids = {uid for fault in faults.values() for uid in fault.pods_to_replace}
+    return find_replicas_of_pods(held, pods, slow_uids)
+
+
 def cancel_failed_moves(
     holding: HeldDevices,
     pods: Collection[AdoptedPod],
@@ -85,7 +94,7 @@ def cancel_failed_moves(
     """
     if not stuck:
         return holding
-    ready = _list_ready_sets(pod for pod in pods if pod.serving and pod.replica in stuck)
+    ready = _list_ready_sets(pod for pod in pods if pod.replica in stuck)
     before = find_held_devices(ready, None, *revisions, prefer_ready=True, replicas=())
 
     cancelled = {}
@@ -103,10 +112,11 @@ def cancel_failed_moves(
 
 
 def _list_ready_sets(pods: Iterable[AdoptedPod]) -> list[AdoptedPod]:
-    """Return the pods of the pod sets that are completely ready."""
+    """Return the serving pods of the pod sets that are completely ready."""
     pod_sets: dict[tuple[int, str, str], list[AdoptedPod]] = defaultdict(list)
     for pod in pods:
-        pod_sets[pod.replica, pod.pod_revision, pod.plan].append(pod)
+        if pod.serving:
+            pod_sets[pod.replica, pod.pod_revision, pod.plan].append(pod)
     ready = []
     for pod_set in pod_sets.values():
         if all(pod.ready for pod in pod_set):

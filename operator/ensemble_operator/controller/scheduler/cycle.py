@@ -15,9 +15,8 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.rollout import Mode, Preemption
+from ensemble_operator.api.rollout import Mode
 from ensemble_operator.controller.decision import (
-    QUEUED,
     Blocker,
     BlockReason,
     ClusterIndex,
@@ -37,7 +36,6 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
-from ensemble_operator.controller.rollout.progress import NODES_TO_BLAME
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.rollout.versions import Selection, VersionSelector
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
@@ -45,6 +43,7 @@ from ensemble_operator.controller.scheduler.avoidance import (
     cancel_failed_moves,
     find_avoided_nodes,
     find_broken_nodes,
+    find_slow_replicas,
     find_stuck_replicas,
     find_suspect_nodes,
 )
@@ -58,7 +57,6 @@ from ensemble_operator.controller.scheduler.demand import (
     can_replan,
     find_held_devices,
     find_movable_replicas,
-    find_replicas_of_pods,
     find_runtime_release,
     find_scheduled_replicas,
     find_stage_ratios,
@@ -101,10 +99,10 @@ from ensemble_operator.controller.scheduler.profiles import (
     should_wait_for_profiles,
 )
 from ensemble_operator.controller.scheduler.quota import compute_quota_left
+from ensemble_operator.controller.scheduler.ranking import Ranker
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
     Holdings,
-    Rank,
     Replica,
     Surroundings,
     index_cells,
@@ -122,7 +120,6 @@ from ensemble_operator.inventory.constraints import NodeConstraints, is_draining
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.prices import compute_node_prices
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
-from ensemble_operator.inventory.usage import PriorityClass
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
 from ensemble_operator.manifests.revision import SpecRevision, VersionId
@@ -167,9 +164,7 @@ class _SchedulingCycle:
         self._needs_cycle = False
         self._profiling_demands: dict[ObjectKey, ProfilingDemand] = {}
         self._pods = PodIndex(cluster.state, cache)
-        self._classes = {name: priority for (_, name), priority in cluster.state.priority_classes.items()}
-        defaults = [priority for priority in self._classes.values() if priority.is_default]
-        self._default_class = min(defaults, key=lambda priority: priority.value, default=PriorityClass())
+        self._ranker = Ranker(cluster, self._pods, trust_spec_priority=scheduler.trust_spec_priority)
 
         if cluster.static_error is None:
             cache.static_inventory = cluster.static
@@ -190,7 +185,7 @@ class _SchedulingCycle:
     def _find_top_priority(self) -> int | None:
         """Return the highest priority with which any ensemble's pods preempt other pods."""
         specs = (self._cache.parse_spec(record) for record in self._cluster.state.ensembles.values())
-        classes = {self._get_priority_class(spec) for spec in specs if not isinstance(spec, InvalidSpec)}
+        classes = {self._ranker.get_priority_class(spec) for spec in specs if not isinstance(spec, InvalidSpec)}
         return max((priority.value for priority in classes if priority.preempts), default=None)
 
     def run(self) -> Decisions:
@@ -257,9 +252,8 @@ class _SchedulingCycle:
         selector = self._build_selector(record)
         if blocker := _check_against_served(selector, spec, hashes):
             return Draft(Decision()).block(blocker.reason, blocker.message)
-        faults = self._cluster.node_faults.get(record.uid, {}).values()
-        failed_revisions = {fault.pod_revision for fault in faults if fault.pods and not fault.is_rejection}
-        selection = selector.defer_until_woken(selector.select(spec, digests, hashes), failed_revisions)
+        selection = selector.select(spec, digests, hashes)
+        selection = selector.defer_until_woken(selection, self._cluster.node_faults.get(record.uid, {}).values())
 
         # 3. Find its devices and profiles.
         outcome = Outcome.PLAN_ONLY if spec.mode is Mode.PLAN_ONLY else Outcome.SERVE
@@ -535,7 +529,7 @@ class _SchedulingCycle:
         uid = demand.record.uid
         spec = demand.spec
         pods = self._pods.by_owner[uid]
-        rank = self._build_rank(demand.record, spec, demand.constraints)
+        rank = self._ranker.build_rank(demand.record, spec, demand.constraints)
         serving = [pod for pod in pods if pod.serving]
         admitted = {pod.replica for pod in serving if not pod.gated}
         holdings = Holdings(
@@ -555,30 +549,6 @@ class _SchedulingCycle:
         movable = find_movable_replicas(spec, pods, self._capacity.nodes)
         compute_memory = partial(self._cache.get_host_memory, demand)
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
-
-    def _build_rank(self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints) -> Rank:
-        faults = self._cluster.node_faults.get(record.uid, {})
-        wants_replicas = spec.mode is not Mode.PLAN_ONLY and (spec.replicas > 0 or spec.autoscaling is not None)
-        is_down = wants_replicas and not any(pod.serving and pod.ready for pod in self._pods.by_owner[record.uid])
-        fails_everywhere = sum(not fault.is_rejection for fault in faults.values()) >= NODES_TO_BLAME
-        is_trusted = self._scheduler.trust_spec_priority
-        return Rank(
-            priority=spec.priority,
-            tenant="" if is_trusted else record.namespace,
-            priority_class=PriorityClass() if is_trusted else self._get_priority_class(spec),
-            pod_priority=constraints.priority,
-            created=record.created,
-            preempts=spec.preemption is Preemption.LOWER_PRIORITY,
-            is_down=is_down,
-            reclaims=is_down and not fails_everywhere,
-            preemption_failures=self._cluster.preemption_failures.get(record.uid, {}),
-            is_queued=QUEUED in faults,
-        )
-
-    def _get_priority_class(self, spec: EnsembleSpec) -> PriorityClass:
-        """Return the PriorityClass of an ensemble's pods. One that is unknown preempts nothing."""
-        name = spec.placement.priority_class_name
-        return self._default_class if name is None else self._classes.get(name, PriorityClass(preempts=False))
 
     def _find_missing_profiles(
         self,
@@ -636,7 +606,6 @@ class _SchedulingCycle:
         holding = cancel_failed_moves(holding, pods, stuck, self._draining, (pod_revision, spec_revision))
         held = self._drop_unusable(record.namespace, holding.replicas)
         recovered = {} if is_granted else held  # the cache already covers granted replicas
-        slow_pods = {uid for fault in faults.values() for uid in fault.pods_to_replace}
         seen = self._cluster.state.reached.get(record.uid, ())
         reached, ratios_drifted = find_stage_ratios(pods, spec_revision, held, seen)
         return Demand(
@@ -656,7 +625,7 @@ class _SchedulingCycle:
             stuck=find_stuck_replicas(held, pods, avoid, faults),
             broken=find_stuck_replicas(held, pods, find_broken_nodes(faults), faults),
             warm_nodes=memory.update_warm_nodes(pods, self._cluster.spec_revisions.get(record.uid, ())),
-            slow=find_replicas_of_pods(held, pods, slow_pods),
+            slow=find_slow_replicas(held, pods, faults),
             injected=self._pods.injected[record.namespace],
             runtime_release=find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), pod_revision),
             reached=reached,
@@ -760,7 +729,7 @@ class _SchedulingCycle:
         return ProfilingDemand(
             key="/".join(key),
             profiling=decision.profiling,
-            rank=self._build_rank(record, spec, constraints),
+            rank=self._ranker.build_rank(record, spec, constraints, is_profiling=True),
             constraints=constraints,
             avoided_nodes=self._find_avoided_nodes(record.uid),
             faults=self._cluster.node_faults.get(record.uid, {}),
@@ -809,7 +778,7 @@ class _SchedulingCycle:
         ready = [p for p in self._pods.by_owner[self._cluster.state.ensembles[key].uid] if p.serving and p.ready]
         if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
-        constraints, priority_class = build_constraints(spec, tuple(reaches)), self._get_priority_class(spec)
+        constraints, priority_class = build_constraints(spec, tuple(reaches)), self._ranker.get_priority_class(spec)
         constraints = replace(constraints, gpu_images=self._scheduler.gpu_images)
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
         if preempts and DeviceKind.GPU in constraints.kinds:

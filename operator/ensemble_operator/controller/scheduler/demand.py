@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count, islice
 
 from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec
@@ -338,7 +339,7 @@ def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable
 
 def is_served_by_others(indices: Container[int], pods: Iterable[AdoptedPod]) -> bool:
     """Return whether only replicas that were scaled down are still ready. They must then become desired again."""
-    ready = {pod.replica for pod in pods if pod.serving and pod.ready}
+    ready = {pod.replica for pod in pods if pod.is_available}
     return bool(ready) and not any(replica in indices for replica in ready)
 
 
@@ -379,22 +380,24 @@ def find_held_devices(
         if pod.serving and pod.replica not in held and (granted is None or pod.replica in replicas):
             sets[pod.replica][pod.pod_revision, pod.plan].append(pod)
     for replica, by_replica in sets.items():
-        identity, own = max(
-            by_replica.items(),
-            key=lambda one: (
-                one[0][0] == pod_revision,
-                prefer_ready and all(pod.ready for pod in one[1]),
-                max(pod.created for pod in one[1]),
-                one[0],
-            ),
-        )
+        own = max(by_replica.values(), key=partial(_rank_pod_set, pod_revision=pod_revision, prefer_ready=prefer_ready))
         cells = index_cells(cell for pod in own for cell in pod.running)
         held[replica] = Replica(tuple(d for pod in own for d in pod.devices), cells)
-        if identity[0] != pod_revision:
+        if own[0].pod_revision != pod_revision:
             outdated.add(replica)
         elif all(pod.spec_revision in ("", spec_revision) for pod in own):
             up_to_date.add(replica)
     return HeldDevices(held, frozenset(outdated), frozenset(up_to_date))
+
+
+def _rank_pod_set(
+    pods: Sequence[AdoptedPod], pod_revision: PodRevision, *, prefer_ready: bool
+) -> tuple[bool, bool, str, str, str]:
+    """Return a key by which the last of a replica's pod sets is the one that holds its devices."""
+    first = pods[0]
+    is_ready = all(pod.ready for pod in pods)
+    created = max(pod.created for pod in pods)
+    return first.pod_revision == pod_revision, prefer_ready and is_ready, created, first.pod_revision, first.plan
 
 
 def find_replicas_of_pods(

@@ -119,19 +119,21 @@ def _list_missing(demand: ProfilingDemand) -> Iterator[ProfilerRequest]:
     # One device is enough to measure all profiles in turn.
     has_pod = any(profile.measuring for profile in demand.profiling.missing)
     is_down = demand.is_waiting and not demand.has_serving_pods
+    is_first = not (has_pod or demand.is_plan_only)
     lacks_image = _lacks_image(demand)
     may_create = not (lacks_image and has_pod)
-    for profile in demand.profiling.missing:
-        if profile.is_transform or profile.last_error is not None:
-            continue
+    for profile in filter(_needs_device, demand.profiling.missing):
         request = _build_request(demand, profile)
         pod = demand.pods.get(profile.pod)
         if pod is None and may_create:
-            may_create = not lacks_image
-            may_displace = not (has_pod or lacks_image or demand.is_plan_only) and (profile.is_essential or is_down)
+            may_displace = is_first and (profile.is_essential or is_down)
             yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace, lacks_image=lacks_image)
         elif pod is not None and _is_stuck(pod, demand):
             yield ProfilerRequest(profile.pod, _refund_quota(request, pod), urgency, is_move=True)
+
+
+def _needs_device(profile: MissingProfile) -> bool:
+    return not profile.is_transform and profile.last_error is None
 
 
 def _lacks_image(demand: ProfilingDemand) -> bool:

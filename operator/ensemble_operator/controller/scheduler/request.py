@@ -299,7 +299,7 @@ class ProfilerRequest:
     may_displace: bool = False
     """Whether the ensemble has no other way to be planned, so that replicas of others may have to give way."""
     lacks_image: bool = False
-    """Whether its predecessors have failed to pull their image. It then gets only a device that nobody needs."""
+    """Whether its predecessors have failed to pull their image. Only one such pod of an ensemble starts."""
     is_move: bool = False
     """Whether the pod exists, and is stuck on one of the avoided nodes. It stays there if no other node fits."""
 

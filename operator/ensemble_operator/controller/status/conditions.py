@@ -228,9 +228,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.existing.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_replicas,
         "autoscaling": _scaling_status(view, before.get("autoscaling")),
-        "rollout": _rollout_status(view)
-        if decision.rollout.version and decision.is_accepted
-        else before.get("rollout"),
+        "rollout": _select_rollout_status(view, before),
         "runtime": compute_runtime_status(decision, view.changes, is_up_to_date=_UP_TO_DATE in conditions),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
@@ -258,13 +256,20 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
     return {name: value for name, value in written.items() if value is not None and value != []}
 
 
+def _select_rollout_status(view: StatusInput, before: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    rollout = view.decision.rollout
+    if not (rollout.version and view.decision.is_accepted):
+        return before.get("rollout")
+    if _is_deferred(view) and rollout.candidate is None:
+        return {"version": rollout.wakes_with, "candidate": rollout.version}
+    return _rollout_status(view)
+
+
 def _rollout_status(view: StatusInput) -> dict[str, Any] | None:
     """Return the version that the pods are to serve, and the state of the desired spec."""
     decision, state, history = view.decision, view.changes.update.state, view.existing.spec_revisions
     if decision.outcome is Outcome.PLAN_ONLY:
         return None
-    if _is_deferred(view) and decision.rollout.candidate is None:
-        return {"version": decision.rollout.wakes_with, "candidate": decision.rollout.version}
     phase = state.phase
     if decision.rollout.rollback is not None:
         state = next((e.state for e in history if e.spec_revision == decision.rollout.rollback.spec_revision), state)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.fleet.hardware import A100, Model
+from support.fleet.hardware import A100, L4, LARGE, T4, Model
 from support.fleet.nodes import CRASHING_IMAGE, MISTYPED_IMAGE
 
 AUTOSCALED = {"objective": {"p99Ms": 400}, "autoscaling": {"maxDevices": 8, "scaleToZero": True}}
@@ -74,6 +74,29 @@ def test_other_replicas_are_no_surplus(fleet, spec):
     assert count_replicas(fleet, "busy", "new") == [3, 0]
 
 
+def test_surplus_is_taken_on_the_device_that_the_ensemble_needs(fleet):
+    fleet.add_node("a100", A100)
+    fleet.add_node("l4", L4, 3)
+    fleet.add_ensemble("busy", **AUTOSCALED)
+    fleet.loads["busy"] = 1400
+    fleet.run(90)
+    assert fleet.list_serving_nodes("busy") == ["a100", "l4", "l4", "l4"]
+
+    fleet.add_ensemble("large", LARGE)
+    fleet.run(40)
+
+    assert fleet.list_serving_nodes("large") == ["a100"] and fleet.list_serving_nodes("busy") == ["l4"] * 3
+
+
+def test_large_replica_reclaims_no_part_of_a_minimum(fleet):
+    fill_fleet(fleet, gpus=2, **AUTOSCALED)
+
+    fleet.add_ensemble("large", LARGE, Model("second", LARGE.memory_mib))
+    fleet.run(40)
+
+    assert count_replicas(fleet, "busy", "large") == [2, 0]
+
+
 def test_only_the_first_replica_reclaims(fleet):
     fill_fleet(fleet, **AUTOSCALED)
 
@@ -92,6 +115,21 @@ def test_ensemble_that_fails_everywhere_stops_reclaiming(fleet):
     fleet.run(400, round_seconds=10)
 
     assert len(evicted) == 3 and count_replicas(fleet, "busy") == [5]
+
+
+def test_model_that_is_too_large_for_many_nodes_still_reclaims(fleet):
+    for index in range(4):
+        fleet.add_node(f"t4-{index}", T4)
+    fleet.add_node("home", A100)
+    fleet.add_ensemble("large", LARGE, profiled=(A100,))
+    fill_fleet(fleet, gpus=2, **AUTOSCALED | {"autoscaling": {"maxDevices": 2}})
+    fleet.run(400, round_seconds=10)
+    assert len(fleet.scheduler.decisions.ensembles["large", "large"].placement.node_faults) >= 3
+
+    fleet.remove_node("home")
+    fleet.run(40)
+
+    assert fleet.list_endpoints("large")
 
 
 def test_profiling_pods_that_cannot_pull_hold_one_device(fleet):

@@ -66,10 +66,7 @@ def allocate(
     capacity = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
     busy = tuple(busy)
     snapshot = Snapshot.create(capacity, solve, busy)
-    states = _rank_ensembles(requests, profilers)
-    profiling_keys = {profiler.request.key for profiler in surroundings.running_profilers}
-    for state in states:
-        state.has_running_profiler = state.request.key in profiling_keys
+    states = _rank_ensembles(requests, profilers, surroundings)
     serving = [state for state in states if not state.request.plan_only]
 
     # 1. Running replicas claim their devices, so that none counts as free.
@@ -78,8 +75,7 @@ def allocate(
         state.assign_tiers()
 
     # 2. In its turn, each replica keeps its devices, gets others, or waits. So do the profiling pods that it needs.
-    leaving = [device for device in busy if (device.node, device.name) in surroundings.leaving]
-    victims = VictimSelector(snapshot, states, surroundings.running_profilers, leaving)
+    victims = VictimSelector(snapshot, states, surroundings)
     placer = ReplicaPlacer(snapshot, victims)
     profiler_placer = ProfilerPlacer(snapshot, victims)
     for turn in list_turns(states):
@@ -108,7 +104,9 @@ def allocate(
     return Allocation({state.request.key: state.to_grant() for state in states}, snapshot.free)
 
 
-def _rank_ensembles(requests: Iterable[DeviceRequest], profilers: Iterable[ProfilerRequest]) -> list[EnsembleState]:
+def _rank_ensembles(
+    requests: Iterable[DeviceRequest], profilers: Iterable[ProfilerRequest], surroundings: Surroundings
+) -> list[EnsembleState]:
     by_key = {request.key: request for request in requests}
     profilers_by_key: dict[str, list[ProfilerRequest]] = defaultdict(list)
     for profiler in profilers:
@@ -116,4 +114,10 @@ def _rank_ensembles(requests: Iterable[DeviceRequest], profilers: Iterable[Profi
         profilers_by_key[request.key].append(profiler)
         if request.key not in by_key:  # it cannot be planned yet, so it has a rank but no replicas
             by_key[request.key] = replace(request, demand=replace(request.demand, indices=frozenset()))
-    return [EnsembleState(request, profilers_by_key.get(request.key, ())) for request in rank_requests(by_key.values())]
+    profiling_keys = {profiler.request.key for profiler in surroundings.running_profilers}
+    return [
+        EnsembleState(
+            request, profilers_by_key.get(request.key, ()), has_running_profiler=request.key in profiling_keys
+        )
+        for request in rank_requests(by_key.values())
+    ]

@@ -56,6 +56,8 @@ class ProfilerPlacer:
         if (state.request.namespace, profiler.pod) in self._placed:
             state.shared_profilers.add(profiler.pod)
             return True
+        if profiler.lacks_image and state.profiler_devices:
+            return False
         placed = find_profiler_placement(profiler, self._snapshot)
         if placed is not None:
             self._start(state, profiler, placed)

@@ -57,10 +57,10 @@ class Snapshot:
         trial.free.release(device for device in busy if device in self.busy)
         return trial
 
-    def list_planned_nodes(self, names: Iterable[str]) -> frozenset[str]:
+    def list_planned_nodes(self, names: frozenset[str]) -> frozenset[str]:
         """Return those of the nodes that a pool has yet to add."""
         nodes = self.capacity.nodes
-        return frozenset(name for name in names if name in nodes and nodes[name].pool is not None)
+        return frozenset(name for name in nodes.keys() & names if nodes[name].pool is not None)
 
     def claim(self, request: DeviceRequest, devices: Iterable[Device]) -> tuple[Device, ...]:
         """Book those of a running replica's devices that are free, and return them."""

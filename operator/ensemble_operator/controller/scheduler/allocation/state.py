@@ -114,6 +114,21 @@ class EnsembleState:
         holdings = self.request.holdings
         return index in holdings.up_to_date and len(held.devices) == len(holdings.replicas[index].devices)
 
+    def list_serving_replicas(self) -> set[int]:
+        """Return the replicas that have a ready pod on the devices which they hold or have been given."""
+        serving = set()
+        for index, _, devices in self.request.holdings.ready_pods:
+            replica = self.held.get(index) or self.placed.get(index)
+            slots = {(device.node, device.name) for device in replica.devices} if replica else set()
+            if any((device.node, device.name) in slots for device in devices):
+                serving.add(index)
+        return serving
+
+    def count_serving_surplus(self) -> int:
+        """Return how many of the serving replicas the autoscaler has added."""
+        minimum = self.request.demand.min_replicas
+        return 0 if minimum is None else max(0, len(self.list_serving_replicas()) - minimum)
+
     def list_profilers(self, urgency: Urgency) -> list[ProfilerRequest]:
         """Return its profiling pods of one urgency."""
         return [profiler for profiler in self.profilers if profiler.urgency is urgency]

@@ -61,9 +61,10 @@ def _list_profiling_tiers(state: EnsembleState) -> tuple[Tier, ...]:
     if not state.profilers or not state.list_profilers(Urgency.BLOCKING):
         return ()
     is_running = any(replica.devices for replica in state.held.values())
-    lacks_image = any(profiler.lacks_image for profiler in state.profilers)
-    if is_running or lacks_image or state.has_running_profiler or state.request.plan_only:
+    if is_running or state.has_running_profiler or state.request.plan_only:
         return (Tier.GROWTH,)
+    if any(profiler.lacks_image for profiler in state.profilers):  # it must not take back a reclaimed device
+        return (Tier.MINIMUM,)
     return Tier.FIRST, Tier.GROWTH
 
 

@@ -16,7 +16,13 @@ from ensemble_operator.controller.scheduler.allocation.state import EnsembleStat
 from ensemble_operator.controller.scheduler.allocation.turns import sort_victims
 from ensemble_operator.controller.scheduler.ledger import device_class
 from ensemble_operator.controller.scheduler.placement import doubling_sizes
-from ensemble_operator.controller.scheduler.request import ALL_VICTIMS, DeviceRequest, ReplicaPlacement, RunningProfiler
+from ensemble_operator.controller.scheduler.request import (
+    ALL_VICTIMS,
+    DeviceRequest,
+    ReplicaPlacement,
+    RunningProfiler,
+    Surroundings,
+)
 from ensemble_operator.inventory.device import Device
 from ensemble_runtime.config import DeviceKind
 
@@ -35,16 +41,10 @@ class Preemption:
 class VictimSelector:
     """Selects the victims of one allocation."""
 
-    def __init__(
-        self,
-        snapshot: Snapshot,
-        states: Sequence[EnsembleState],
-        profilers: Sequence[RunningProfiler],
-        leaving: Sequence[Device],
-    ) -> None:
-        """Take all ensembles in the order of their ranks, and the `busy` devices that are about to become free."""
-        self._profilers = profilers
-        self._leaving = leaving
+    def __init__(self, snapshot: Snapshot, states: Sequence[EnsembleState], surroundings: Surroundings) -> None:
+        """Take all ensembles, in the order of their ranks."""
+        self._profilers = surroundings.running_profilers
+        self._leaving = [device for device in snapshot.busy if (device.node, device.name) in surroundings.leaving]
         self._nominated: set[str] = set()
         """The UIDs of the pods whose devices another ensemble already waits for."""
         self._with_surplus = [state for state in states if Tier.GROWTH in state.tiers.values()]
@@ -66,8 +66,8 @@ class VictimSelector:
     def preempt(self, state: EnsembleState, request: DeviceRequest, attempt: Attempt) -> Preemption | None:
         """Take the devices of as few replicas as possible. Replicas with pods are only nominated, and keep theirs."""
         candidates = self._list_candidates(state, request)
-        selected = self._select_victims(candidates, attempt) if candidates else None
-        if selected is None:
+        selected = self._select_victims(candidates, attempt)
+        if selected is None or _takes_a_minimum(request, selected[1]):
             self.unplaced.setdefault(state, attempt)
             return None
         placed, victims = selected
@@ -157,18 +157,16 @@ class VictimSelector:
         """Return the replicas that must give way: the lowest priority first, then the surplus, then the youngest."""
         lower_ranks = self._list_lower_ranks(state) if request.rank.preempts else ()
         outranked = {other for other in lower_ranks if request.rank.can_preempt(other.request.rank)}
-        peers = set(self._with_surplus) if reclaims else set()
+        peers = self._with_surplus if reclaims else []
         if not outranked and not peers:
             return []
+        owners = outranked.union(peers)
         holders = []
         for other in reversed(self._states):
-            if other not in outranked and other not in peers:
-                continue
-            for holder in _list_held_replicas(request, other):
-                is_surplus = other.tiers[holder.index] is Tier.GROWTH
-                if other in outranked or (is_surplus and _can_reclaim(request, other.request, holder.devices)):
-                    holders.append(holder)
-        return sort_victims(holders)
+            if other in owners:
+                holders += _list_yielding_replicas(request, other, is_outranked=other in outranked)
+        only_peers = [other for other in peers if other not in outranked]
+        return sort_victims(holders) + _list_exchangeable(request, only_peers)
 
     def _select_victims(
         self, candidates: list[_Candidate], attempt: Attempt
@@ -176,12 +174,9 @@ class VictimSelector:
         """Return a placement and the candidates that it needs, preferring the first, or None if all are too few."""
 
         def place_without(victims: list[_Candidate]) -> ReplicaPlacement | None:
-            holders = [victim for victim in victims if isinstance(victim, Holder)]
-            profilers = [victim for victim in victims if isinstance(victim, RunningProfiler)]
-            busy = [device for profiler in profilers for device in profiler.devices]
-            return attempt(self._snapshot.without(holders, busy))
+            return attempt(self._release(victims))
 
-        placed = place_without(candidates)
+        placed = place_without(candidates) if candidates else None
         if placed is None:
             return None
 
@@ -208,6 +203,17 @@ class VictimSelector:
                 placed, victims = smaller, rest
         return placed, victims
 
+    def _release(self, victims: Sequence[_Candidate]) -> Snapshot:
+        """Return a trial in which the victims have released their devices."""
+        holders = []
+        busy: list[Device] = []
+        for victim in victims:
+            if isinstance(victim, Holder):
+                holders.append(victim)
+            else:
+                busy += victim.devices
+        return self._snapshot.without(holders, busy)
+
     def _displace(self, victim: Holder, preemptor: DeviceRequest) -> None:
         """Take the devices of a replica that has no pods."""
         state = victim.state
@@ -224,11 +230,44 @@ class VictimSelector:
         state.preempted_by = preemptor.key
 
 
-def _list_held_replicas(preemptor: DeviceRequest, state: EnsembleState) -> list[Holder]:
-    """Return the replicas whose turn is still to come, the last first, and without those of `_list_gated`."""
-    listed_as_gated = frozenset() if preemptor.rank.is_queued else state.request.holdings.gated
-    indices = [index for index in state.tiers if index in state.held and index not in listed_as_gated]
-    return [Holder(state, index) for index in reversed(indices)]
+def _list_yielding_replicas(preemptor: DeviceRequest, owner: EnsembleState, *, is_outranked: bool) -> list[Holder]:
+    """Return an owner's possible victims among the replicas whose turn is still to come, the last first."""
+    listed_as_gated = frozenset() if preemptor.rank.is_queued else owner.request.holdings.gated
+    holders = []
+    for index, tier in reversed(owner.tiers.items()):
+        if index not in owner.held or index in listed_as_gated:
+            continue
+        holder = Holder(owner, index)
+        if is_outranked or (tier is Tier.GROWTH and _can_reclaim(preemptor, owner.request, holder.devices)):
+            holders.append(holder)
+    return holders
+
+
+def _list_exchangeable(request: DeviceRequest, peers: Sequence[EnsembleState]) -> list[Holder]:
+    """Return the other replicas of ensembles with a surplus, whose devices may suit a waiting pod better.
+
+    A surplus is a number of replicas, so any of them may go. The ones that stay then form the minimum.
+    """
+    holders = []
+    for peer in peers:
+        if not peer.count_serving_surplus():
+            continue
+        for index in sorted(peer.list_serving_replicas()):
+            holder = Holder(peer, index)
+            if peer.tiers[index] is not Tier.GROWTH and _can_reclaim(request, peer.request, holder.devices):
+                holders.append(holder)
+    return holders
+
+
+def _takes_a_minimum(request: DeviceRequest, victims: Sequence[_Candidate]) -> bool:
+    """Return whether a preemptor would reclaim more serving replicas from an ensemble than that has in surplus."""
+    reclaimed: Counter[EnsembleState] = Counter()
+    for victim in victims:
+        if not isinstance(victim, Holder) or not _is_reclaimed(request, victim):
+            continue
+        if victim.index in victim.state.list_serving_replicas():
+            reclaimed[victim.state] += 1
+    return any(count > state.count_serving_surplus() for state, count in reclaimed.items())
 
 
 def _can_reclaim(request: DeviceRequest, owner: DeviceRequest, devices: Sequence[Device]) -> bool:
