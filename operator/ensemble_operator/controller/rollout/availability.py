@@ -35,9 +35,11 @@ def keep_serving_replica(
     if any(removed.isdisjoint(pod.name for pod in pod_set) for pod_set in serving):
         return tuple(removals)
 
+    may_surge = limits.max_surge != 0
     for pod_set in serving:
-        can_surge_soon = limits.max_surge != 0 and _is_freeing_devices(pods, removed, pod_set)
-        if can_surge_soon or _can_start_beside(wanted, pod_set):
+        successors = [desired for desired in wanted if may_surge or desired.replica != pod_set[0].replica]
+        can_surge_soon = may_surge and _is_freeing_devices(pods, removed, pod_set)
+        if can_surge_soon or _can_start_beside(successors, pod_set):
             return tuple(removal for removal in removals if removal.pod not in pod_set)
     return tuple(removals)
 

@@ -119,7 +119,7 @@ class NodeFaults:
         for node in nodes:
             entry = self._entries.get((uid, node))
             if entry is not None and entry.fault.pod_revision not in pod_revisions:
-                del self._entries[uid, node]
+                self._drop_entry((uid, node), pod_revisions)
                 has_dropped = True
         return has_dropped
 
@@ -137,9 +137,17 @@ class NodeFaults:
         elif pod.is_available:
             del self._suspects[pod.uid]
             if suspect.is_recorded:
-                self._entries.pop((str(pod.owner), pod.node), None)
+                self._drop_entry((str(pod.owner), pod.node))
         elif not suspect.is_recorded:
             del self._suspects[pod.uid]
+
+    def _drop_entry(self, key: FaultKey, pod_revisions: Container[str] | None = None) -> None:
+        """Drop an entry. Other pods that fail on its node record it again, unless their revision was given up."""
+        self._entries.pop(key, None)
+        for suspect in self._suspects.values():
+            is_current = pod_revisions is None or suspect.pod.revision in pod_revisions or suspect.pod.is_profiler
+            if is_current and key in suspect.keys:
+                suspect.is_recorded = False
 
     def _is_touring(self, pod: ManagedPod, symptom: Symptom) -> bool:
         """Return whether a pod's revision fails everywhere. It then moves only when it is overdue."""

@@ -92,6 +92,16 @@ def test_scale_down_with_a_bad_image_leaves_a_replica(fleet):
     assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "RolledBack"
 
 
+def test_only_replica_without_a_surge_still_changes_its_node(fleet):
+    start_model(fleet, rollout={"maxSurge": 0, "maxUnavailable": 1})
+    fleet.add_node("other", A100, labels={"pool": "other"})
+
+    fleet.edit("model", placement={"nodeSelector": {"pool": "other"}})
+    fleet.run(40)
+
+    assert fleet.list_serving_nodes("model") == ["other"]
+
+
 def test_only_replica_without_a_spare_device_is_still_replaced(fleet):
     start_model(fleet)
 

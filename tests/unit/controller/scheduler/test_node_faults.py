@@ -108,6 +108,17 @@ def test_revision_takes_its_faults_with_it():
     assert faults.retain_revisions("e", ["x"], {"old"}) and not faults.update([], 2.0)
 
 
+def test_pod_that_still_fails_keeps_its_node_avoided_when_another_recovers():
+    faults = NodeFaults()
+    first, second = (replace(pod(uid, "CrashLoopBackOff", "x"), device_failures=2) for uid in "ab")
+    faults.update([first, second], 0.0)
+
+    recovered = replace(second, ready=True, problem=None, device_failures=0)
+    faults.update([first, recovered], 1.0)
+
+    assert faults.update([first, recovered], 2.0)[X].pods == {"a"}
+
+
 def test_failed_scale_up_counts_after_the_pool_timeout():
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
     waiting = replace(pod(), annotations=labels.annotate_devices([slot], []))
