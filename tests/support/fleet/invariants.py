@@ -118,7 +118,16 @@ class Invariants:
         is_down_for_unknown_cause = not self._fleet.list_ready_heads(name) and not facts.list_avoided_nodes(name)
         if had_outage or is_down_for_unknown_cause or len(faults) >= NODES_TO_BLAME:
             return False
-        return facts.has_idle_devices(name, skipped=faults, needs_profile=True)
+        return facts.has_idle_devices(name, skipped={*faults, *self._list_slower_nodes(name)}, needs_profile=True)
+
+    def _list_slower_nodes(self, name: str) -> list[str]:
+        """Return the nodes that a surplus replica declines, because it would lower the capacity there."""
+        has_surplus = len(self._facts.decisions[name].placement.plans) > self._facts.count_minimum(name)
+        if not has_surplus or not self._facts.uses_gpus(name):
+            return []
+        machines = self._fleet.nodes.machines
+        slowest = min((machines[node].gpu.rate for node in self._fleet.list_serving_nodes(name)), default=0)
+        return [node for node, machine in machines.items() if machine.gpu and machine.gpu.rate < slowest]
 
     def check_settled(self) -> None:
         """Check a fleet whose pods have stopped changing."""
