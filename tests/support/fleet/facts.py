@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
+from typing import Any
 
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.manifests import labels
@@ -58,6 +59,10 @@ class Facts:
 
     def list_avoided_nodes(self, name: str) -> set[str]:
         return {avoided["node"] for avoided in self.fleet.get_status(name).get("avoidedNodes", ())}
+
+    def get_faults(self, name: str) -> Mapping[str, Any]:
+        """Return an ensemble's faults by node, also those that its status omits. Release 5 has none."""
+        return getattr(self.decisions[name].placement, "node_faults", {})
 
     def is_healthy(self, name: str, machine: Machine) -> bool:
         """Return whether a new pod of an ensemble would work on a machine, if that has a free device."""

@@ -68,7 +68,7 @@ class ServingPodsStopLast:
                 continue
             if facts.is_high(victim) or not facts.is_high(name):
                 self._fail("last replica stopped", f"{name} does not outrank {victim}")
-            if len(nomination.plan.devices) > 1 or decision.placement.node_faults:
+            if len(nomination.plan.devices) > 1 or facts.get_faults(name):
                 continue
             if other := self._find_surplus(nomination.plan.devices[0].type):
                 self._fail("preempted before a surplus", f"{victim} lost its only replica, and {other} kept several")
@@ -110,7 +110,7 @@ class MinimumsBeforeSurplus:
         decision = facts.decisions[name]
         if not (facts.count_minimum(name) and facts.uses_gpus(name) and facts.count_devices_needed(name) == 1):
             return False
-        faults = decision.placement.node_faults.values()
+        faults = facts.get_faults(name).values()
         if not decision.profiling.missing:  # a model that is too large for some devices must still reclaim others
             faults = [fault for fault in faults if fault.pod_revision]
         fails_everywhere = len(faults) >= NODES_TO_BLAME
@@ -135,7 +135,7 @@ class MinimumsBeforeSurplus:
 
     def _would_do(self, name: str, pod: Body) -> bool:
         machine = self._facts.fleet.nodes.machines.get(_get_node(pod))
-        if machine is None or machine.name in self._facts.decisions[name].placement.node_faults:
+        if machine is None or machine.name in self._facts.get_faults(name):
             return False
         return self._facts.is_healthy(name, machine)
 

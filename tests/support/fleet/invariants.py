@@ -103,17 +103,17 @@ class Invariants:
     def _check_rollback(self, name: str, decision: Decision) -> None:
         rollback = decision.rollout.rollback
         if rollback is None:
-            self._rounds_with_spare[name] = self._rounds_with_spare[name] + 1 if self._can_retry(name, decision) else 0
+            self._rounds_with_spare[name] = self._rounds_with_spare[name] + 1 if self._can_retry(name) else 0
         elif self._rounds_with_spare.pop(name, 0) >= _ROUNDS_WITH_SPARE:
             self._fail("good revision rolled back", f"{name} had a healthy device: {rollback}")
 
-    def _can_retry(self, name: str, decision: Decision) -> bool:
+    def _can_retry(self, name: str) -> bool:
         """Return whether a good revision that is rolling out has a healthy device, and has no reason to give up."""
         facts = self._facts
         is_rolling_out = self._fleet.get_status(name).get("rollout", {}).get("phase") == "Replacing"
         if not is_rolling_out or not is_good_image(facts.get_image(name)):
             return False
-        faults = decision.placement.node_faults
+        faults = facts.get_faults(name)
         had_outage = self._fleet.api.seconds - self._outage_at < _PULL_BACKOFF_SECONDS
         is_down_for_unknown_cause = not self._fleet.list_ready_heads(name) and not facts.list_avoided_nodes(name)
         if had_outage or is_down_for_unknown_cause or len(faults) >= NODES_TO_BLAME:

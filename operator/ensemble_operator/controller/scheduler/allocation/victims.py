@@ -58,7 +58,7 @@ class VictimSelector:
 
     def record_placement(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
         """Note the quota that a preemptor will use. A dry run cannot see it until the pods exist."""
-        if not (request.rank.preempts or request.rank.reclaims):
+        if not request.rank.preempts:
             return
         if any((device.node, device.name) not in request.holdings.pod_slots for device in placed.devices):
             self._unsettled.add(request.namespace)
