@@ -70,10 +70,17 @@ class NodeFault:
     """The revision of the last pod with the fault. A profiling pod has none."""
     is_rejection: bool = False
     """Whether that pod was not admitted, so that it has never run there."""
+    is_profiling_error: bool = False
+    """Whether a profiling pod has reported an error of its own, such as a model that is too large for the device."""
     pods: frozenset[str] = frozenset()
     """The UIDs of the pods with the fault that still exist."""
     pods_to_replace: frozenset[str] = frozenset()
     """Those that still serve, and are to get a successor on other devices."""
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether a pod has run there and failed, in a way that a serving pod may repeat."""
+        return not (self.is_rejection or self.is_profiling_error)
 
 
 @dataclass(frozen=True, slots=True)

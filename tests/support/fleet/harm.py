@@ -112,7 +112,7 @@ class MinimumsBeforeSurplus:
             return False
         faults = facts.get_faults(name).values()
         if not decision.profiling.missing:  # a model that is too large for some devices must still reclaim others
-            faults = [fault for fault in faults if fault.pod_revision]
+            faults = [fault for fault in faults if not getattr(fault, "is_profiling_error", False)]
         fails_everywhere = len(faults) >= NODES_TO_BLAME
         is_in_backoff = any(profile.last_error for profile in decision.profiling.missing)
         if fails_everywhere or is_in_backoff or not facts.has_quota(name):

@@ -191,6 +191,10 @@ class ContainerExit:
     def is_start_error(self) -> bool:
         return self.exit_code == _START_ERROR_EXIT_CODE
 
+    @property
+    def was_killed(self) -> bool:
+        return self.exit_code > _START_ERROR_EXIT_CODE
+
 
 @dataclass(frozen=True, slots=True)
 class ManagedPod:

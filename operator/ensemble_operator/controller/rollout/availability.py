@@ -37,9 +37,8 @@ def keep_serving_replica(
 
     may_surge = limits.max_surge != 0
     for pod_set in serving:
-        successors = [desired for desired in wanted if may_surge or desired.replica != pod_set[0].replica]
         can_surge_soon = may_surge and _is_freeing_devices(pods, removed, pod_set)
-        if can_surge_soon or _can_start_beside(successors, pod_set):
+        if can_surge_soon or _can_start_beside(wanted, pod_set, may_surge=may_surge):
             return tuple(removal for removal in removals if removal.pod not in pod_set)
     return tuple(removals)
 
@@ -65,11 +64,16 @@ def _list_serving_sets(pods: Sequence[RunningPod]) -> list[_PodSet]:
     return pod_sets
 
 
-def _can_start_beside(wanted: Sequence[DesiredPodSet], pod_set: _PodSet) -> bool:
+def _can_start_beside(wanted: Sequence[DesiredPodSet], pod_set: _PodSet, *, may_surge: bool) -> bool:
     """Return whether a desired replica needs neither the devices nor the names of these pods."""
     devices = {slot for pod in pod_set for slot in pod.devices}
     names = {pod.name for pod in pod_set}
-    return any(devices.isdisjoint(desired.devices) and names.isdisjoint(desired.pods) for desired in wanted)
+    for desired in wanted:
+        is_surge = desired.replica == pod_set[0].replica
+        has_conflict = not devices.isdisjoint(desired.devices) or not names.isdisjoint(desired.pods)
+        if not has_conflict and (may_surge or not is_surge):
+            return True
+    return False
 
 
 def _is_freeing_devices(pods: Sequence[RunningPod], removed: Collection[str], kept: _PodSet) -> bool:

@@ -16,8 +16,10 @@ from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
 
 
-def find_avoided_nodes(uid: str, cluster: ClusterIndex, pods: PodIndex, nodes: Iterable[Node]) -> frozenset[str]:
-    """Return the nodes that have rejected one of an ensemble's pods, or on which one did not work."""
+def find_avoided_nodes(
+    uid: str, cluster: ClusterIndex, pods: PodIndex, nodes: Iterable[Node], *, is_profiling: bool
+) -> frozenset[str]:
+    """Return the nodes that an ensemble's replicas try last, or else its profiling pods."""
     faults = cluster.node_faults.get(uid)
     if not faults:
         return frozenset()
@@ -28,7 +30,8 @@ def find_avoided_nodes(uid: str, cluster: ClusterIndex, pods: PodIndex, nodes: I
         if use is not None and use.nominated:
             nominated.update(node for node, _ in use.holds or ())
     rejecting = {node for node, fault in faults.items() if fault.is_rejection}
-    return _expand_pools(frozenset(faults) - (rejecting & nominated) - {QUEUED}, nodes)
+    relevant = frozenset(node for node, fault in faults.items() if is_profiling or not fault.is_profiling_error)
+    return _expand_pools(relevant - (rejecting & nominated) - {QUEUED}, nodes)
 
 
 def _expand_pools(avoided: frozenset[str], nodes: Iterable[Node]) -> frozenset[str]:

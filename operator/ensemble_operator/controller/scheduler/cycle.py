@@ -654,8 +654,8 @@ class _SchedulingCycle:
             if not any((d.node, d.name) in self._pods.stuck_slots or d.gpu_slot in unclaimable for d in replica.devices)
         }
 
-    def _find_avoided_nodes(self, uid: str) -> frozenset[str]:
-        return find_avoided_nodes(uid, self._cluster, self._pods, self._inventory.nodes)
+    def _find_avoided_nodes(self, uid: str, *, is_profiling: bool = False) -> frozenset[str]:
+        return find_avoided_nodes(uid, self._cluster, self._pods, self._inventory.nodes, is_profiling=is_profiling)
 
     def _find_unavailable_nodes(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Return the nodes of these pods that are deleted or NotReady."""
@@ -731,7 +731,7 @@ class _SchedulingCycle:
             profiling=decision.profiling,
             rank=self._ranker.build_rank(record, spec, constraints, is_profiling=True),
             constraints=constraints,
-            avoided_nodes=self._find_avoided_nodes(record.uid),
+            avoided_nodes=self._find_avoided_nodes(record.uid, is_profiling=True),
             faults=self._cluster.node_faults.get(record.uid, {}),
             vacated=self._cache.ensembles[record.uid].vacated - self._pods.stuck_slots,
             injected=self._pods.injected[record.namespace],

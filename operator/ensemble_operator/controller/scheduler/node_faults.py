@@ -164,13 +164,15 @@ class NodeFaults:
     def _record(self, suspect: _Suspect, now: float) -> None:
         symptom = suspect.symptom
         for key in suspect.keys:
-            fault = NodeFault(symptom.reason, symptom.message, suspect.pod.revision, symptom.is_rejection)
+            revision = suspect.pod.revision
+            fault = NodeFault(
+                symptom.reason, symptom.message, revision, symptom.is_rejection, symptom.is_profiling_error
+            )
             before = self._entries.get(key)
-            is_in_effect = before is not None and now < before.until
-            if before is not None and is_in_effect and not before.fault.is_rejection:
-                if symptom.is_rejection:  # it must not shorten the entry of a failure
+            if before is not None and now < before.until and before.fault.is_failure:
+                if not fault.is_failure:  # it must not shorten or narrow that entry
                     continue
-                if symptom.reason is None:  # nor may an unknown cause hide a known one
+                if fault.reason is None:  # nor may an unknown cause hide a known one
                     fault = replace(fault, reason=before.fault.reason, message=before.fault.message)
             backoff = _compute_backoff(symptom, before)
             self._entries[key] = _Entry(fault, backoff, now + backoff)

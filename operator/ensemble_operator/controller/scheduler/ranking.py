@@ -60,9 +60,5 @@ class Ranker:
 
 
 def _count_failures(faults: Iterable[NodeFault], *, is_profiling: bool) -> int:
-    """Count the nodes on which pods have failed.
-
-    Profiling fails on every device that is too small for a model, which shows nothing about the replicas.
-    """
-    failures = [fault for fault in faults if not fault.is_rejection]
-    return len(failures) if is_profiling else sum(bool(fault.pod_revision) for fault in failures)
+    """Count the nodes on which pods have failed. The errors that profiling reports show nothing about the replicas."""
+    return sum(not fault.is_rejection if is_profiling else fault.is_failure for fault in faults)

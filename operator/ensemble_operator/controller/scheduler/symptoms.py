@@ -36,6 +36,7 @@ class Symptom:
     wait: float = 0.0
     """The seconds for which the symptom must last."""
     is_rejection: bool = False
+    is_profiling_error: bool = False
     should_replace: bool = False
     """Whether the pod still serves, and is to get a successor on other devices."""
 
@@ -60,7 +61,10 @@ def diagnose(pod: ManagedPod, pool_seconds: float) -> Symptom | None:
     wait = _get_wait(pod)
     if wait is None:
         return None
-    return Symptom(frozenset({pod.node}), find_node_error(pod), pod.problem, wait)
+    reason = find_node_error(pod)
+    has_reported_error = pod.ended is not None and not pod.ended.was_killed
+    is_profiling_error = pod.is_profiler and has_reported_error and reason is None
+    return Symptom(frozenset({pod.node}), reason, pod.problem, wait, is_profiling_error=is_profiling_error)
 
 
 def diagnose_overdue(pod: ManagedPod, *, is_known_to_work: bool) -> Symptom:

@@ -2,8 +2,9 @@
 
 import pytest
 
-from support.fleet.hardware import A100, Failure
+from support.fleet.hardware import A100, LARGE, T4, Failure
 from support.fleet.nodes import CRASHING_IMAGE, HANGING_IMAGE, MISTYPED_IMAGE, is_profiler
+from support.sample_objects import pool
 
 DEADLINE = 90
 ROLLOUT = {"rollout": {"progressTimeoutSeconds": DEADLINE}}
@@ -149,6 +150,21 @@ def test_replacement_that_keeps_failing_releases_the_drain(fleet):
     fleet.run(DEADLINE)
 
     assert not fleet.api.list_objects("PodDisruptionBudget", "model")
+
+
+def test_error_that_profiling_reports_keeps_no_replica_from_the_node(fleet):
+    machine = fleet.add_node("a100", A100)
+    machine.gpu = T4  # another process has taken most of its memory
+    fleet.add_ensemble("model", LARGE, profiled=())
+    fleet.run(25)
+    assert fleet.get_condition("model", "Profiled")["reason"] == "ProfilingFailed"
+    machine.gpu = A100
+    fleet.set_pools(pool("more", A100.name))
+
+    fleet.add_profile("model", LARGE, A100.name, A100.rate)
+    fleet.run(30)
+
+    assert fleet.list_serving_nodes("model") == ["a100"]
 
 
 def test_registry_outage_names_no_node(fleet):

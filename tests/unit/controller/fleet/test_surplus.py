@@ -4,6 +4,7 @@ import pytest
 
 from support.fleet.hardware import A100, L4, LARGE, T4, Model
 from support.fleet.nodes import CRASHING_IMAGE, MISTYPED_IMAGE
+from support.sample_objects import pool
 
 AUTOSCALED = {"objective": {"p99Ms": 400}, "autoscaling": {"maxDevices": 8, "scaleToZero": True}}
 HIGH = {"placement": {"priorityClassName": "high"}}
@@ -95,6 +96,18 @@ def test_large_replica_reclaims_no_part_of_a_minimum(fleet):
     fleet.run(40)
 
     assert count_replicas(fleet, "busy", "large") == [2, 0]
+
+
+def test_ensemble_reclaims_a_surplus_once_its_pool_has_failed_to_add_a_node(fleet):
+    fill_fleet(fleet, **AUTOSCALED | {"autoscaling": {"maxDevices": 3}})
+    fleet.set_pools(pool("sold-out", A100.name))
+    fleet.add_ensemble("new")
+    fleet.run(100, round_seconds=10)
+    assert count_replicas(fleet, "busy", "new") == [3, 0]
+
+    fleet.run(70)
+
+    assert count_replicas(fleet, "busy", "new") == [2, 1]
 
 
 def test_only_the_first_replica_reclaims(fleet):

@@ -34,7 +34,9 @@ class ReplicaPlacer:
         held = state.held.pop(index, _NOT_HELD)
         if index in request.holdings.rejected and self._leave_rejecting_node(state, index, held):
             return
-        if index in request.holdings.broken and self._preempt_for_broken_node(state, index, held):
+        awaits_failed_pool = index in request.holdings.rejected and any(device.awaits for device in held.devices)
+        cannot_start = awaits_failed_pool or index in request.holdings.broken
+        if cannot_start and self._preempt_for_stuck_replica(state, index, held):
             return
         if held.devices and self._keep(state, index, held):
             return
@@ -107,10 +109,10 @@ class ReplicaPlacer:
                 return True
         return False
 
-    def _preempt_for_broken_node(self, state: EnsembleState, index: int, held: Replica) -> bool:
+    def _preempt_for_stuck_replica(self, state: EnsembleState, index: int, held: Replica) -> bool:
         """Look for victims if an ensemble is down, and no healthy device is free. Return whether the replica has left.
 
-        It stays on its node until the victims have terminated.
+        It keeps its devices until the victims have terminated.
         """
         if not (state.is_down and state.request.rank.reclaims):
             return False
