@@ -30,8 +30,10 @@ def find_avoided_nodes(
         if use is not None and use.nominated:
             nominated.update(node for node, _ in use.holds or ())
     rejecting = {node for node, fault in faults.items() if fault.is_rejection}
-    relevant = frozenset(node for node, fault in faults.items() if is_profiling or not fault.is_profiling_error)
-    return _expand_pools(relevant - (rejecting & nominated) - {QUEUED}, nodes)
+    avoided = frozenset(faults) - (rejecting & nominated) - {QUEUED}
+    if not is_profiling:
+        avoided -= {node for node, fault in faults.items() if fault.is_profiling_error}
+    return _expand_pools(avoided, nodes)
 
 
 def _expand_pools(avoided: frozenset[str], nodes: Iterable[Node]) -> frozenset[str]:
@@ -44,7 +46,11 @@ def _expand_pools(avoided: frozenset[str], nodes: Iterable[Node]) -> frozenset[s
 
 def find_suspect_nodes(cluster: ClusterIndex) -> frozenset[str]:
     """Return the nodes that are the likely cause of a fault of any ensemble."""
-    return frozenset(node for (_, node), fault in cluster.state.node_faults.items() if fault.reason is not None)
+    suspects: set[str] = set()
+    for record in cluster.state.ensembles.values():  # the table outlasts a deleted one
+        faults = cluster.node_faults.get(record.uid, {})
+        suspects.update(node for node, fault in faults.items() if fault.reason is not None)
+    return frozenset(suspects)
 
 
 def find_broken_nodes(faults: Mapping[str, NodeFault]) -> frozenset[str]:

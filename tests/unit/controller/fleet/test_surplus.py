@@ -89,6 +89,16 @@ def test_surplus_is_taken_on_the_device_that_the_ensemble_needs(fleet):
     assert fleet.list_serving_nodes("large") == ["a100"] and fleet.list_serving_nodes("busy") == ["l4"] * 3
 
 
+def test_two_ensembles_reclaim_no_more_than_the_surplus(fleet):
+    fill_fleet(fleet, **AUTOSCALED | {"autoscaling": {"minReplicas": 2, "maxDevices": 8}})
+
+    fleet.add_ensemble("first")
+    fleet.add_ensemble("second")
+    fleet.run(40)
+
+    assert count_replicas(fleet, "busy", "first", "second") == [2, 1, 0]
+
+
 def test_large_replica_reclaims_no_part_of_a_minimum(fleet):
     fill_fleet(fleet, gpus=2, **AUTOSCALED)
 

@@ -7,7 +7,7 @@ reclaims a surplus of any ensemble that does not outrank it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.controller.decision import Notice, Victim
@@ -47,6 +47,8 @@ class VictimSelector:
         self._leaving = [device for device in snapshot.busy if (device.node, device.name) in surroundings.leaving]
         self._nominated: set[str] = set()
         """The UIDs of the pods whose devices another ensemble already waits for."""
+        self._leaving_replicas: Counter[EnsembleState] = Counter()
+        """By their ensemble, the number of serving replicas among those pods."""
         self._with_surplus = [state for state in states if Tier.GROWTH in state.tiers.values()]
         self._snapshot = snapshot
         self._states = states
@@ -67,7 +69,7 @@ class VictimSelector:
         """Take the devices of as few replicas as possible. Replicas with pods are only nominated, and keep theirs."""
         candidates = self._list_candidates(state, request)
         selected = self._select_victims(candidates, attempt)
-        if selected is None or _takes_a_minimum(request, selected[1]):
+        if selected is None or self._takes_a_minimum(request, selected[1]):
             self.unplaced.setdefault(state, attempt)
             return None
         placed, victims = selected
@@ -78,11 +80,24 @@ class VictimSelector:
             if isinstance(victim, Holder) and not victim.list_live_pods():
                 self._displace(victim, request)
         if pods:
-            self._nominated.update(pod.uid for pod in pods)
+            self._nominate(request, victims)
             self._unsettled.add(request.namespace)
             # Lower ranks must not take the part of the nominated devices that is free already.
             self._snapshot.free.claim(device for device in placed.devices if device.kind is DeviceKind.GPU)
         return Preemption(placed, pods)
+
+    def _nominate(self, request: DeviceRequest, victims: Sequence[_Candidate]) -> None:
+        for victim in victims:
+            self._nominated.update(pod.uid for pod in _list_victim_pods(request, victim))
+        self._leaving_replicas.update(_count_serving(victims))
+
+    def _takes_a_minimum(self, request: DeviceRequest, victims: Sequence[_Candidate]) -> bool:
+        """Return whether a preemptor would reclaim more serving replicas from an ensemble than that has in surplus."""
+        holders = [victim for victim in victims if isinstance(victim, Holder)]
+        reclaimed = _count_serving(holder for holder in holders if _is_reclaimed(request, holder))
+        return any(
+            count + self._leaving_replicas[state] > state.count_serving_surplus() for state, count in reclaimed.items()
+        )
 
     def _fits_soon(self, attempt: Attempt) -> bool:
         """Return whether terminating pods free enough devices, so that no victim is needed."""
@@ -259,15 +274,13 @@ def _list_exchangeable(request: DeviceRequest, peers: Sequence[EnsembleState]) -
     return holders
 
 
-def _takes_a_minimum(request: DeviceRequest, victims: Sequence[_Candidate]) -> bool:
-    """Return whether a preemptor would reclaim more serving replicas from an ensemble than that has in surplus."""
-    reclaimed: Counter[EnsembleState] = Counter()
+def _count_serving(victims: Iterable[_Candidate]) -> Counter[EnsembleState]:
+    """Count the victims that are serving replicas, by their ensemble."""
+    counts: Counter[EnsembleState] = Counter()
     for victim in victims:
-        if not isinstance(victim, Holder) or not _is_reclaimed(request, victim):
-            continue
-        if victim.index in victim.state.list_serving_replicas():
-            reclaimed[victim.state] += 1
-    return any(count > state.count_serving_surplus() for state, count in reclaimed.items())
+        if isinstance(victim, Holder) and victim.index in victim.state.list_serving_replicas():
+            counts[victim.state] += 1
+    return counts
 
 
 def _can_reclaim(request: DeviceRequest, owner: DeviceRequest, devices: Sequence[Device]) -> bool:
