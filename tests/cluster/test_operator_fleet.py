@@ -24,7 +24,7 @@ NODES = (
     gpu_node("fleet-t4-2", T4, count=1, memory_mib=15360, labels={"type": "t4"}),
 )
 ON_T4 = {"nodeSelector": {"type": "t4"}}
-WRONG_PULL_SECRET = {"imagePullSecrets": [{"name": "wrong"}]}
+WRONG_PULL_SECRET = {"imagePullSecrets": ["wrong"]}
 """The simulated kubelets fail to pull the image of such a pod."""
 
 

@@ -128,7 +128,9 @@ class MinimumsBeforeSurplus:
         profilers = [pod for pod in facts.fleet.list_pods(owner) if is_profiler(pod)]
         if len(profilers) > 1 and all(self._would_do(name, pod) for pod in profilers):
             return True
-        heads = facts.fleet.list_ready_heads(owner)
+        machines = facts.fleet.nodes.machines
+        # A replica on a cordoned node is about to go, so it cannot keep up the minimum.
+        heads = [head for head in facts.fleet.list_ready_heads(owner) if not machines[_get_node(head)].is_cordoned]
         replicas = {head["metadata"]["labels"][labels.COPY] for head in heads}
         has_surplus = "autoscaling" in facts.get_spec(owner) and len(replicas) > facts.count_minimum(owner)
         return has_surplus and any(self._would_do(name, head) for head in heads)
