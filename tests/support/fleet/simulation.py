@@ -28,6 +28,7 @@ from support.fleet.nodes import (
     is_profiler,
     is_serving_pod,
 )
+from support.simulated_cluster import is_live
 
 _STEPS = 16
 _MAX_NODES, _MAX_ENSEMBLES = 7, 5
@@ -249,14 +250,14 @@ class History:
         return True
 
     def _run_round(self, *, is_quiet: bool) -> None:
-        round_seconds = 100 if is_quiet and not self._is_any_pod_starting() else 10
+        round_seconds = 100 if is_quiet and not self._is_any_pod_changing() else 10
         self._fleet.run(round_seconds, round_seconds)
 
-    def _is_any_pod_starting(self) -> bool:
-        """Return whether a pod has yet to become ready or to fail twice. Long rounds would use up its deadline."""
+    def _is_any_pod_changing(self) -> bool:
+        """Return whether a pod has yet to start, fail twice or terminate. Long rounds would use up its deadline."""
         pods = self._fleet.api.list_objects("Pod")
-        own = (pod for pod in pods if is_serving_pod(pod) or is_profiler(pod))
-        return any(map(self._fleet.nodes.is_starting, own))
+        own = [pod for pod in pods if is_serving_pod(pod) or is_profiler(pod)]
+        return any(map(self._fleet.nodes.is_starting, own)) or not all(map(is_live, own))
 
     def _list_healthy_pods(self) -> set[str]:
         """Return the UIDs of the serving pods. A replica with a pod on a broken node counts once, and for good."""

@@ -46,6 +46,7 @@ class AdoptedPod:
     download_secrets: tuple[tuple[str, str], ...] = ()
     """The files that its sidecars download, each with its Secret."""
     cannot_pull: bool = False
+    is_head: bool = True
 
     @property
     def is_available(self) -> bool:
@@ -79,6 +80,7 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             is_updatable=labels.UPDATE in pod.annotations,
             download_secrets=labels.parse_download_secrets(pod.annotations),
             cannot_pull=pod.cannot_pull,
+            is_head=pod.is_head,
             transform=labels.parse_transform_cores(pod.annotations),
         )
     except ValueError:

@@ -94,6 +94,7 @@ def cancel_failed_moves(
     holding: HeldDevices,
     pods: Collection[AdoptedPod],
     stuck: Collection[int],
+    avoided_nodes: frozenset[str],
     draining_nodes: frozenset[str],
     revisions: tuple[PodRevision, SpecRevision],
 ) -> HeldDevices:
@@ -110,8 +111,8 @@ def cancel_failed_moves(
     for index, replica in before.replicas.items():
         is_draining = any(device.node in draining_nodes for device in replica.devices)
         is_optional = index in before.up_to_date and not is_draining
-        awaits_failed_pool = any(device.awaits for device in holding.replicas[index].devices)
-        if is_optional or awaits_failed_pool:
+        awaited_nodes = {device.node for device in holding.replicas[index].devices if device.awaits}
+        if is_optional or awaited_nodes & avoided_nodes:
             cancelled[index] = replica
     return HeldDevices(
         replicas={**holding.replicas, **cancelled},
@@ -121,13 +122,13 @@ def cancel_failed_moves(
 
 
 def _list_ready_sets(pods: Iterable[AdoptedPod]) -> list[AdoptedPod]:
-    """Return the serving pods of the pod sets that are completely ready."""
+    """Return the serving pods of the pod sets that are ready."""
     pod_sets: dict[tuple[int, str, str], list[AdoptedPod]] = defaultdict(list)
     for pod in pods:
         if pod.serving:
             pod_sets[pod.replica, pod.pod_revision, pod.plan].append(pod)
     ready = []
     for pod_set in pod_sets.values():
-        if all(pod.ready for pod in pod_set):
+        if any(pod.is_head and pod.ready for pod in pod_set):  # a head is ready only while its shards are
             ready += pod_set
     return ready

@@ -603,7 +603,7 @@ class _SchedulingCycle:
         faults = self._cluster.node_faults.get(record.uid, {})
         avoid = self._find_avoided_nodes(record.uid)
         stuck = find_stuck_replicas(holding.replicas, pods, avoid, faults)
-        holding = cancel_failed_moves(holding, pods, stuck, self._draining, (pod_revision, spec_revision))
+        holding = cancel_failed_moves(holding, pods, stuck, avoid, self._draining, (pod_revision, spec_revision))
         held = self._drop_unusable(record.namespace, holding.replicas)
         recovered = {} if is_granted else held  # the cache already covers granted replicas
         seen = self._cluster.state.reached.get(record.uid, ())

@@ -132,14 +132,18 @@ class NodeFaults:
     def _review(self, pod: ManagedPod, now: float) -> None:
         """Handle a suspect that has no symptom at present."""
         suspect = self._suspects[pod.uid]
-        if suspect.symptom.is_rejection:
-            self._start_backoff(self._suspects.pop(pod.uid), now)
-        elif pod.is_available:
-            del self._suspects[pod.uid]
-            if suspect.is_recorded:
-                self._drop_entry((str(pod.owner), pod.node))
-        elif not suspect.is_recorded:
-            del self._suspects[pod.uid]
+        is_rejection = suspect.symptom.is_rejection
+        has_recovered = (bool(pod.node) and not pod.deleting) if is_rejection else pod.is_available
+        if suspect.is_recorded and not (is_rejection or has_recovered):
+            return
+        self._start_backoff(self._suspects.pop(pod.uid), now)
+        key = (str(pod.owner), pod.node)
+        if suspect.is_recorded and has_recovered and self._has_entry_of(suspect, key):
+            self._drop_entry(key)
+
+    def _has_entry_of(self, suspect: _Suspect, key: FaultKey) -> bool:
+        entry = self._entries.get(key)
+        return key in suspect.keys and entry is not None and entry.fault.is_rejection == suspect.symptom.is_rejection
 
     def _drop_entry(self, key: FaultKey, pod_revisions: Container[str] | None = None) -> None:
         """Drop an entry. Other pods that fail on its node record it again, unless their revision was given up."""

@@ -32,6 +32,14 @@ def test_unschedulable_pod_counts_after_a_grace_period_and_expires():
     assert faults.update([], 4121.0) == {}
 
 
+def test_node_that_admits_the_pod_after_all_is_not_avoided():
+    faults = NodeFaults()
+    faults.update([pod()], 0.0)
+    assert faults.update([pod()], 5.0)
+
+    assert faults.update([pod(problem=None, node="x")], 6.0) == {}
+
+
 def test_repeated_rejection_doubles_the_backoff():
     faults = NodeFaults()
     for start, uid in ((0.0, "a"), (200.0, "b")):
