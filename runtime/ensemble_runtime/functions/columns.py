@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime
 from functools import cache
@@ -27,6 +28,7 @@ _PARSERS: dict[ColumnType, Callable[[Any], Any]] = {
     ColumnType.DATE: date.fromisoformat,
     ColumnType.TIMESTAMP: datetime.fromisoformat,
 }
+_ZONED_DTYPE = re.compile(r"datetime64\[\w+, (?P<zone>.+)\]|timestamp\[\w+, tz=(?P<arrow_zone>.+)\]\[pyarrow\]")
 _INTEGER_DTYPES = frozenset(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
 _FLOAT_DTYPES = frozenset(("float16", "float32", "float64"))
 _IRREGULAR_DTYPES = {1: "float64", 2: "int64"}
@@ -82,13 +84,27 @@ def get_null(column: Column) -> Any:
     return getattr(pandas, column.null)
 
 
+def find_time_zone(column: Column) -> str | None:
+    """Return the name of the time zone that all timestamps of a column had in the sample, if there is one."""
+    match = _ZONED_DTYPE.fullmatch(column.dtype)
+    return None if match is None else match["zone"] or match["arrow_zone"]
+
+
 def _get_parser(column: Column) -> Callable[[Any], Any]:
-    if not column.is_pandas_timestamp:
+    if column.type is not ColumnType.TIMESTAMP:
+        return _PARSERS[column.type]
+    zone = find_time_zone(column)
+    if zone is None and not column.is_pandas_timestamp:
         return _PARSERS[column.type]
     import pandas
 
     def parse(text: str) -> Any:
-        return pandas.Timestamp(text)
+        timestamp = pandas.Timestamp(text)
+        if zone is not None:
+            # A function that reads the hour expects that of the column's zone, whichever offset the client has sent.
+            is_naive = timestamp.tzinfo is None
+            timestamp = timestamp.tz_localize(zone) if is_naive else timestamp.tz_convert(zone)
+        return timestamp if column.is_pandas_timestamp else timestamp.to_pydatetime(warn=False)
 
     return parse
 
