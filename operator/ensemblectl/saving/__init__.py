@@ -4,8 +4,10 @@ Unlike the commands, this package runs in the process that has the models, and i
 never modifies the user's objects.
 
 1. `definition` and `sample` read the arguments.
-2. `plain` runs the ensemble as plain Python, on the sample and on the `probes` that show which sizes may vary.
-3. `independence` rejects functions that would return other results in a server's batches.
+2. `plain` runs the ensemble as plain Python, on the sample and on the `probes` that show which sizes may vary. Every
+   call on a synthetic input goes through `prober`, so that it cannot crash or hang `save`.
+3. `reference` compares those runs with the user's own modules and with all of `data`, and `independence` rejects
+   functions that would return other results in a server's batches.
 4. `arguments`, `members` and `outputs` derive the tensors from those runs.
 5. `storing` writes each member in the first format that reproduces its plain outputs, and `pickling` the functions.
 6. `run` writes the manifest, has `verify` serve it from a new process, and only then replaces the folder's content.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from datetime import date, datetime
+from contextlib import suppress
+from datetime import date, datetime, timezone
 from typing import Any, Literal
 
 import numpy as np
@@ -62,6 +63,8 @@ def describe_column(place: str, name: object, values: Sequence[Any], dtype: Any,
     column_type = _infer_type(f"{place}: column '{name}'", [*present, *(categories or ())], dtype)
     if categories is not None and column_type in (ColumnType.DATE, ColumnType.TIMESTAMP):
         raise SaveError(f"{place}: column '{name}' has dates as categories; convert them with `astype(str)`")
+    if isinstance(dtype, pandas.DatetimeTZDtype):
+        dtype = _name_time_zone(f"{place}: column '{name}'", dtype)
     is_timestamp = dtype.kind == "M" and all(isinstance(value, pandas.Timestamp) for value in present)
     return Column(
         name=name if isinstance(name, str) else int(name),
@@ -74,6 +77,16 @@ def describe_column(place: str, name: object, values: Sequence[Any], dtype: Any,
         categories=categories,
         is_ordered=categories is not None and bool(dtype.ordered),
     )
+
+
+def _name_time_zone(place: str, dtype: Any) -> Any:
+    """Return a dtype that the server can restore from its name, which not every class of time zone allows."""
+    with suppress(TypeError):
+        return pandas.api.types.pandas_dtype(str(dtype))
+    offset = dtype.tz.utcoffset(None)
+    if offset is None:
+        raise SaveError(f"{place}: its time zone has no IANA name; set one, as in `.dt.tz_convert('Europe/Paris')`")
+    return pandas.DatetimeTZDtype(dtype.unit, timezone(offset))
 
 
 def _choose_suffix(column_type: ColumnType, values: Sequence[Any]) -> str:

@@ -9,11 +9,13 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.functions.layout import Call, Record
 from ensemblectl.saving.errors import SaveError
 
-_TABULAR_LIBRARIES = {"catboost", "lightgbm", "sklearn", "xgboost"}
+_BOOSTING_LIBRARIES = {"catboost", "lightgbm", "xgboost"}
+_TABULAR_LIBRARIES = {*_BOOSTING_LIBRARIES, "sklearn"}
 _MAX_NAME_LENGTH = 48
 
 
@@ -46,7 +48,7 @@ class Model:
     kind: Kind
     original: Any
     model: Any
-    """The object that is run and stored. For torch, it is a copy on the CPU in eval mode."""
+    """The object that is run and stored. For torch, it is a copy on the CPU in eval mode; see `reference`."""
     function: int
     """The index of its preprocessing function."""
 
@@ -54,6 +56,11 @@ class Model:
     def is_network(self) -> bool:
         """Whether the model takes floating-point arguments in its own dtype."""
         return self.kind in (Kind.TORCH, Kind.KERAS)
+
+    @property
+    def is_booster(self) -> bool:
+        """Whether the model is of a boosting library's own class, so that it runs none of the user's code."""
+        return type(self.model).__module__.partition(".")[0] in _BOOSTING_LIBRARIES
 
     def choose_call(self, arguments: Any) -> Call:
         """Return how the model takes such a result of its preprocessing function."""
@@ -117,7 +124,7 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
             known.append((preprocess, selection))
         member = make_unique(to_object_name(str(name), "member"), [model.member for model in models])
         models.append(
-            Model(name, member, kind, original, _prepare(original, kind), known.index((preprocess, selection)))
+            Model(name, member, kind, original, _prepare(name, original, kind), known.index((preprocess, selection)))
         )
     definition = Definition(models, functions, combine, is_batched)
     return definition if definition.has_user_code else replace(definition, is_batched=True)
@@ -166,12 +173,16 @@ def _identify(name: str, model: Any) -> Kind:
     return Kind.CALLABLE
 
 
-def _prepare(model: Any, kind: Kind) -> Any:
+def _prepare(name: str, model: Any, kind: Kind) -> Any:
     if kind is not Kind.TORCH:
         return model
     from ensemblectl.saving.torch_modules import copy_for_inference
 
-    return copy_for_inference(model)
+    try:
+        return copy_for_inference(model)
+    except Exception as error:  # an attribute's own methods may raise anything
+        remedy = "delete the attribute that it does not need for inference"
+        raise SaveError(f"member '{name}' cannot be copied ({summarize_error(error)}); {remedy}") from error
 
 
 def _select_keys(name: str, model: Any, record: Record) -> tuple[str | int, ...]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,8 +14,7 @@ from ensemble_runtime.functions.values import decode_value
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemblectl.saving.definition import Kind, Model
-from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.independence import is_same_output
+from ensemblectl.saving.equality import is_same_output
 from ensemblectl.saving.plain import Flat, PlainEnsemble
 
 _PROBE_ROWS = 3
@@ -43,9 +41,8 @@ def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequ
     if model.kind is Kind.TABULAR:
         return Batching(has_batch_axis=True, is_rowwise=True)
     first = {name: rows[0][name][:1] for name in layout.tensors}
-    try:
-        alone = predict_tensors(plain, model, layout, first)
-    except SaveError:  # it needs all rows of an item
+    alone = plain.prober.attempt(predict_tensors, plain, model, layout, first)
+    if alone is None:  # it needs all rows of an item
         return Batching(has_batch_axis=False, is_rowwise=False)
     if any(values.shape[:1] != (1,) for values in alone.leaves):
         return Batching(has_batch_axis=False, is_rowwise=False)
@@ -54,17 +51,15 @@ def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequ
         batch = concatenate([first, others])
         together = predict_tensors(plain, model, layout, batch)
         has_all_rows = all(values.shape[:1] == (count_rows(batch),) for values in together.leaves)
-        return has_all_rows and is_same_output(alone, together.take_row(0))
+        return has_all_rows and is_same_output(alone, together.take_rows([0]))
 
-    try:
-        is_rowwise = is_unchanged_beside(_select_similar_rows(first, rows))
-    except SaveError:
-        is_rowwise = False
+    if not plain.prober.attempt(is_unchanged_beside, _select_similar_rows(first, rows)):
+        return Batching(has_batch_axis=True, is_rowwise=False)
     # A normalization over the batch, such as a spectrogram's `top_db`, may act only beside a much louder row.
-    loud = {name: values * _LOUD_FACTOR if values.dtype.kind == "f" else values for name, values in first.items()}
-    with suppress(SaveError):  # the model may accept no such values
-        is_rowwise = is_rowwise and is_unchanged_beside(loud)
-    return Batching(has_batch_axis=True, is_rowwise=is_rowwise)
+    with np.errstate(over="ignore"):
+        loud = {name: values * _LOUD_FACTOR if values.dtype.kind == "f" else values for name, values in first.items()}
+    is_unchanged = plain.prober.attempt(is_unchanged_beside, loud)  # None if the model accepts no such values
+    return Batching(has_batch_axis=True, is_rowwise=is_unchanged is None or is_unchanged)
 
 
 def _select_similar_rows(first: Tensors, rows: Sequence[Tensors]) -> dict[str, Array]:

@@ -9,9 +9,8 @@ from itertools import islice
 from ensemble_runtime.functions.layout import Column, Record
 from ensemblectl.messages import format_names
 from ensemblectl.saving.columns import identify_null
-from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.independence import is_same_run
-from ensemblectl.saving.plain import PlainEnsemble, Run
+from ensemblectl.saving.equality import is_same_run
+from ensemblectl.saving.plain import PlainEnsemble
 from ensemblectl.saving.probes import MAX_PROBED_COLUMNS
 from ensemblectl.saving.sample import Sample
 
@@ -23,7 +22,7 @@ def choose_nulls(plain: PlainEnsemble, sample: Sample, layout: Record, warnings:
     columns = {column.name: column for column in layout.columns}
     guessed: dict[str, list[str]] = {}
     for column in islice(_list_undecided(plain, sample, layout.columns), MAX_PROBED_COLUMNS):
-        runs = {null: _try_value(plain, sample, column, value) for null, value in _NULLS.items()}
+        runs = {null: plain.try_change(sample, {column.name: value}) for null, value in _NULLS.items()}
         accepted = {null: run for null, run in runs.items() if run is not None}
         if len(accepted) == 1:
             columns[column.name] = column.model_copy(update={"null": next(iter(accepted))})
@@ -45,10 +44,3 @@ def _list_undecided(plain: PlainEnsemble, sample: Sample, columns: Sequence[Colu
         if can_hold_both and not any(identify_null(record[column.name]) for record in sample.records):
             undecided.append(column)
     return undecided
-
-
-def _try_value(plain: PlainEnsemble, sample: Sample, column: Column, value: object) -> Run | None:
-    try:
-        return plain.run(sample.change_first({column.name: value}))
-    except SaveError:
-        return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,8 +17,9 @@ from ensemble_runtime.functions.records import select_arguments
 from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild, to_array
 from ensemble_runtime.functions.values import name_results
 from ensemble_runtime.transforms.base import Array
-from ensemblectl.saving.definition import Definition, Model
+from ensemblectl.saving.definition import Definition, Function, Model
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.prober import Prober
 from ensemblectl.saving.sample import Sample
 
 Result = Mapping[str, Array]
@@ -35,10 +37,20 @@ class Flat:
         """Return the whole value as a copy, because the user's code may modify it."""
         return rebuild(self.structure, map(copy_leaf, self.leaves))
 
-    def take_row(self, row: int) -> Flat:
-        """Return one row of each leaf, with its batch axis."""
-        rows = slice(row, row + 1)
-        return Flat(self.structure, [leaf.iloc[rows] if is_table(leaf) else leaf[rows] for leaf in self.leaves])
+    @property
+    def rows(self) -> int:
+        """The number of rows of a model's arguments."""
+        return int(np.shape(self.leaves[0])[0])
+
+    def take_rows(self, rows: Sequence[int]) -> Flat:
+        """Return some rows of each leaf."""
+        return Flat(self.structure, [_take_leaf_rows(leaf, list(rows)) for leaf in self.leaves])
+
+
+def _take_leaf_rows(leaf: Any, rows: list[int]) -> Any:
+    if find_form(leaf) is Form.LIST:
+        return [leaf[row] for row in rows]
+    return leaf.iloc[rows] if is_table(leaf) else leaf[rows]
 
 
 @dataclass(frozen=True)
@@ -56,7 +68,7 @@ class Run:
     @property
     def rows(self) -> int:
         """The number of rows that each member has received."""
-        return int(np.shape(self.arguments[0].leaves[0])[0])
+        return self.arguments[0].rows
 
     @property
     def size(self) -> int:
@@ -69,6 +81,8 @@ class Run:
 def _measure_bytes(leaf: Any) -> int:
     if find_form(leaf) is Form.SPARSE:  # it travels as a dense array
         return int(np.prod(leaf.shape) * leaf.dtype.itemsize)
+    if find_form(leaf) is Form.FRAME:
+        return int(leaf.size) * np.dtype(np.float64).itemsize
     return getattr(leaf, "nbytes", 0)
 
 
@@ -101,6 +115,8 @@ class PlainEnsemble:
         self.definition = definition
         self.calls: dict[str, Call] = {}
         """The calling convention of each member that has run."""
+        self.prober = Prober()
+        """Every call on a synthetic input goes through it."""
 
     def run(self, sample: Sample) -> Run:
         """Run the whole ensemble. Unless the functions are batched, the sample has one record."""
@@ -108,22 +124,36 @@ class PlainEnsemble:
         outputs = {model.name: self.predict(model, arguments[model.function]) for model in self.definition.models}
         return Run(sample, arguments, outputs, self.combine(sample, outputs))
 
+    def run_timed(self, sample: Sample) -> Run:
+        """Run records of `data`, whose duration sets the time limit of the probes."""
+        started = time.monotonic()
+        run = self.run(sample)
+        self.prober.slowest_seconds = max(self.prober.slowest_seconds, time.monotonic() - started)
+        return run
+
+    def try_change(self, sample: Sample, changes: Mapping[Any, Any]) -> Run | None:
+        """Run the first record with some other values, and return None if the code does not accept them."""
+        return self.prober.attempt(lambda: self.run(sample.change_first(changes)))
+
     def preprocess(self, sample: Sample) -> list[Flat]:
         """Return the result of each preprocessing function."""
-        results = []
-        rows = {}
-        for function in self.definition.functions:
-            subject = f"function '{function.name}'"
-            with _running(subject):
-                if function.function is None:
-                    value = select_arguments(sample.frame, function.selection or ())
-                else:
-                    value = function.function(self._make_argument(sample))
-            flat = _flatten(subject, value)
-            rows[function.name] = _count_rows(subject, flat)
-            results.append(flat)
+        functions = self.definition.functions
+        results = [self.call_function(function, sample) for function in functions]
+        rows = {function.name: flat.rows for function, flat in zip(functions, results, strict=True)}
         self._check_rows(rows, len(sample.records))
         return results
+
+    def call_function(self, function: Function, sample: Sample) -> Flat:
+        """Return the result of one preprocessing function."""
+        subject = f"function '{function.name}'"
+        with _running(subject):
+            if function.function is None:
+                value = select_arguments(sample.frame, function.selection or ())
+            else:
+                value = function.function(self._make_argument(sample))
+        flat = _flatten(subject, value)
+        _check_leaf_rows(subject, flat)
+        return flat
 
     def predict(self, model: Model, arguments: Flat) -> Flat:
         """Return one member's output."""
@@ -136,8 +166,8 @@ class PlainEnsemble:
             raise SaveError(f"member '{model.name}' returns no array or tensor")
         return Flat(structure, arrays)
 
-    def combine(self, sample: Sample, outputs: Mapping[str, Flat]) -> list[Result]:
-        """Return the result of each record."""
+    def combine(self, sample: Sample, outputs: Mapping[str, Flat], rows: Sequence[int] | None = None) -> list[Result]:
+        """Return the result of each record, or only of these rows."""
         if self.definition.combine is None:
             return []
         values = {name: flat.copy_value() for name, flat in outputs.items()}
@@ -145,20 +175,22 @@ class PlainEnsemble:
             named = name_results(self.definition.combine(values, self._make_argument(sample)))
             if not self.definition.is_batched:
                 return [{name: to_array(value) for name, value in named.items()}]
-            columns = {name: [to_array(row) for row in value] for name, value in named.items()}
-        count = len(sample.records)
-        for name, rows in columns.items():
-            if len(rows) != count:
+            columns = {name: list(value) for name, value in named.items()}
+        count = len(sample.frame)
+        for name, cells in columns.items():
+            if len(cells) != count:
                 raise SaveError(
-                    f"function 'combine': got {len(rows)} rows of '{name}', expected one for each of {count}"
+                    f"function 'combine': got {len(cells)} rows of '{name}', expected one for each of {count}"
                 )
-        return [{name: rows[row] for name, rows in columns.items()} for row in range(count)]
+        wanted = range(count) if rows is None else rows
+        with _running("function 'combine'"):
+            return [{name: to_array(cells[row]) for name, cells in columns.items()} for row in wanted]
 
     def _make_argument(self, sample: Sample) -> Any:
         if not self.definition.is_batched:
             return {name: copy_leaf(value) for name, value in sample.records[0].items()}
         frame = sample.frame.copy()
-        for name, value in sample.records[0].items():
+        for name, value in sample.frame.select_dtypes(object).iloc[0].items():
             if find_form(value) is not None:
                 frame[name] = np.fromiter(map(copy_leaf, frame[name]), object)
         return frame
@@ -186,11 +218,10 @@ def _flatten(subject: str, value: Any) -> Flat:
     return Flat(structure, [copy_leaf(leaf) for leaf in leaves])  # the function may reuse a buffer
 
 
-def _count_rows(subject: str, flat: Flat) -> int:
+def _check_leaf_rows(subject: str, flat: Flat) -> None:
     counts = {np.shape(leaf)[0] if np.ndim(leaf) else 0 for leaf in flat.leaves}
     if len(counts) != 1 or 0 in counts:
         raise SaveError(
             f"{subject}: got arrays with {sorted(counts)} rows, expected the same number in all, and at least one; "
             "give a single row a batch axis with `x[None]`, and put a text into a list"
         )
-    return counts.pop()

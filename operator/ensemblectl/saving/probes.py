@@ -1,17 +1,16 @@
 """Tries records that the sample lacks: missing and infinite values, longer texts, and tensors and files of other sizes.
 
 The sample sets types, but not limits. An axis is therefore variable if plain Python accepts another size on it. A probe
-on which plain Python fails says nothing, and is dropped.
+on which plain Python fails or hangs says nothing, and is dropped.
 """
 
 from __future__ import annotations
 
 import math
-import warnings
 import wave
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -25,11 +24,11 @@ from ensemble_runtime.functions.structures import to_array
 from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import identify_null
-from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import PlainEnsemble, Run, is_table
 from ensemblectl.saving.sample import Sample, list_free_texts
 
 MAX_PROBED_COLUMNS = 32
+_MAX_LABEL_CHARACTERS = 32
 _MEDIUM_WORDS = 150
 _LONG_WORDS = 20_000
 """More than any tokenizer's limit."""
@@ -48,6 +47,15 @@ class Probes:
     longest_text: Run | None
     """If the functions truncate texts: the one of `resized` whose text is longer than they keep."""
 
+    def list_subsets(self) -> list[Probes]:
+        """Return these probes, then each kind alone, and at last none."""
+        subsets = [self]
+        if self.missing and self.resized:
+            subsets += [replace(self, missing=()), replace(self, resized=(), longest_text=None)]
+        if self.missing or self.resized:
+            subsets.append(Probes((), (), None))
+        return subsets
+
 
 def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Path, *, has_dtypes: bool) -> Probes:
     """Vary the first record. `folder` receives the files of other sizes, and a DataFrame `has_dtypes`."""
@@ -61,17 +69,24 @@ def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Pat
 
     changes: list[dict[Any, Any]] = []
     for leaf in layout.leaves:
-        changes += _resize_leaf(leaf, sample.records[0][leaf.tensor], folder)
-    longest = []
-    if texts:
-        changes.append(_lengthen_texts(sample, texts, _MEDIUM_WORDS))
-        if _truncates_texts(plain, sample, texts):  # otherwise a model would get a huge input
-            longest = _run_all(plain, sample, [_lengthen_texts(sample, texts, _LONG_WORDS)])
-
+        value = sample.records[0][leaf.tensor]
+        changes += plain.prober.attempt(list, _resize_leaf(leaf, value, folder)) or []
     original = _list_shapes(plain.run(sample.take([0])), layout)
-    resized = [run for run in (*_run_all(plain, sample, changes), *longest) if _list_shapes(run, layout) != original]
-    has_longest = bool(longest and resized) and resized[-1] is longest[0]
-    return Probes(missing, resized, longest[0] if has_longest else None)
+
+    def run_resized(changes: Sequence[dict[Any, Any]]) -> list[Run]:
+        return [run for run in _run_all(plain, sample, changes) if _list_shapes(run, layout) != original]
+
+    resized = run_resized(changes)
+    if not texts:
+        return Probes(missing, resized, None)
+    lengthened = run_resized([_lengthen_texts(sample, texts, _MEDIUM_WORDS)])
+    # Code that parses a label may take hours for a long one. A tokenizer would have returned more tokens by now.
+    may_be_tokenized = bool(lengthened) or not all(_has_only_labels(sample, column) for column in texts)
+    longest = []
+    # Without truncation, a model would get a huge input.
+    if may_be_tokenized and plain.prober.attempt(_truncates_texts, plain, sample, texts):
+        longest = run_resized([_lengthen_texts(sample, texts, _LONG_WORDS)])
+    return Probes(missing, [*resized, *lengthened, *longest], next(iter(longest), None))
 
 
 def _list_shapes(run: Run, layout: Record) -> list[tuple[int, ...]]:
@@ -102,10 +117,9 @@ def _probe_number(
     for column in columns:
         if column.type is column_type and column.tensor.endswith(NUMBERS_SUFFIX) and column.categories is None:
             values[column.name] = change(0 if identify_null(first[column.name]) else first[column.name])
-    with warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
-        runs = _run_all(plain, sample, [values] if values else [])
-        if not runs and len(values) > 1:
-            runs = _run_all(plain, sample, [{name: value} for name, value in values.items()][:MAX_PROBED_COLUMNS])
+    runs = _run_all(plain, sample, [values] if values else [])
+    if not runs and len(values) > 1:
+        runs = _run_all(plain, sample, [{name: value} for name, value in values.items()][:MAX_PROBED_COLUMNS])
     return list(filter(_has_finite_results, runs))
 
 
@@ -117,10 +131,9 @@ def _has_finite_results(run: Run) -> bool:
 def _run_all(plain: PlainEnsemble, sample: Sample, changes: Sequence[dict[Any, Any]]) -> list[Run]:
     runs = []
     for change in changes:
-        with suppress(SaveError):
-            run = plain.run(sample.change_first(change))
-            if _is_servable(run):
-                runs.append(run)
+        run = plain.try_change(sample, change)
+        if run is not None and plain.prober.attempt(_is_servable, run):
+            runs.append(run)
     return runs
 
 
@@ -139,6 +152,14 @@ def _has_objects(values: Array) -> bool:
     return values.dtype.kind == "O" and not all(isinstance(value, str) for value in values.flat)
 
 
+def _has_only_labels(sample: Sample, column: Column) -> bool:
+    """Return whether a column's texts are short single words, of which some repeat."""
+    texts = [record[column.name] for record in sample.records if isinstance(record[column.name], str)]
+    labels = set(texts)
+    are_words = all(len(label) <= _MAX_LABEL_CHARACTERS and len(label.split()) <= 1 for label in labels)
+    return are_words and len(labels) < len(texts)
+
+
 def _lengthen_texts(sample: Sample, columns: Sequence[Column], count: int) -> dict[Any, Any]:
     """Return each text repeated to so many words. A short label stays, unless there is no other text."""
     words = {}
@@ -153,10 +174,7 @@ def _truncates_texts(plain: PlainEnsemble, sample: Sample, columns: Sequence[Col
     """Return whether the functions' results are numbers whose shapes stop growing with the texts."""
     shapes = []
     for count in (_LONG_WORDS, 2 * _LONG_WORDS):
-        try:
-            results = plain.preprocess(sample.change_first(_lengthen_texts(sample, columns, count)))
-        except SaveError:
-            return False
+        results = plain.preprocess(sample.change_first(_lengthen_texts(sample, columns, count)))
         arrays = [to_array(leaf) for flat in results for leaf in flat.leaves]
         if any(values.dtype.kind == "O" for values in arrays):
             return False

@@ -19,7 +19,7 @@ class SaveReport:
     """The number of records of `data` whose results are stored."""
     total_records: int
     largest_difference: float | None
-    """Between the served results and those of plain Python; None with `verify=False`."""
+    """A bound on that between the served results and those of the user's own objects; None with `verify=False`."""
     warnings: Sequence[str]
     """One message for each Python member, large captured object, guess and limit."""
 

@@ -18,6 +18,7 @@ from ensemblectl.messages import format_names
 from ensemblectl.saving.definition import Model
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.outputs import MemberOutputs, are_distributions
+from ensemblectl.saving.plain import Flat
 from ensemblectl.saving.sample import encode_texts
 from ensemblectl.saving.writers.tabular import is_classifier
 
@@ -40,13 +41,13 @@ class RuleSetup:
     logits: frozenset[str]
     """The user's names of the members whose outputs are logits."""
 
-    def compute_results(self, members: Sequence[MemberOutputs], run: int) -> dict[str, Array]:
-        """Apply the rule to the plain outputs of one run."""
+    def compute_results(self, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> dict[str, Array]:
+        """Apply the rule to the outputs of one run, which are by the user's name of each member."""
         values = []
         for leaf, spec in enumerate(self.outputs):
             arrays = []
             for member in members:
-                own = member.outputs[run].leaves[leaf]
+                own = outputs[member.model.name].leaves[leaf]
                 own = encode_texts(own[np.newaxis] if member.is_wrapped else own).astype(spec.numpy)
                 if member.model.name in self.logits:
                     own = sigmoid(own) if spec.has_sigmoid else softmax(own)

@@ -6,6 +6,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,14 +18,15 @@ from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.functions.archive import write_archive
+from ensemble_runtime.functions.columns import find_time_zone
 from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.functions.results import StoredResults, compute_fingerprint, write_results
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes
 from ensemblectl.saving.background import write_background
-from ensemblectl.saving.cases import list_cases
-from ensemblectl.saving.check import verify_in_new_process
+from ensemblectl.saving.cases import StoredCases, list_cases
+from ensemblectl.saving.check import VerificationError, verify_in_new_process
 from ensemblectl.saving.definition import read_definition, to_object_name
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, RESULTS, draft_folder
@@ -34,6 +36,8 @@ from ensemblectl.saving.nulls import choose_nulls
 from ensemblectl.saving.pickling import pickle_objects
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import run_probes
+from ensemblectl.saving.reference.own_models import measure_drift, run_own_models
+from ensemblectl.saving.reference.whole_data import check_index_unneeded, check_whole_data
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
 from ensemblectl.saving.sample import Sample, read_sample
@@ -48,6 +52,7 @@ _MAX_BATCHED_RECORDS = 1024
 _BATCH_RECORDS = 64
 _MAX_RUN_BYTES = 2**29
 _PROGRESS_SECONDS = 2.0
+_MANY_RECORDS = 100_000
 _BODY_MARGIN = 4
 """The limit of a request is at least this multiple of the sample's largest."""
 
@@ -96,28 +101,38 @@ def save(
     weighting = None if combine is not None else read_weighting(rule, weights, list(members))
 
     with draft_folder(destination) as draft, tempfile.TemporaryDirectory() as scratch, HOSTS.keep_alive():
-        runs = _run_sample(plain, sample, record, progress)
+        runs = _run_sample(plain, data, sample, record, progress)
         warnings: list[str] = []
+        check_repeatable(plain, runs)
+        own_outputs = run_own_models(plain, runs, progress.show, warnings)
         record = choose_nulls(plain, sample, record, warnings)
-        record = _check_contract(plain, runs, record)
+        if plain.definition.is_batched:
+            progress.show(f"running plain Python on all {len(data):,} records", is_slow=len(data) > _MANY_RECORDS)
+            _check_batching(plain, data, runs, record, warnings)
+            record = extend_categories(plain, runs[0], record)
         try:
             probes = run_probes(plain, sample, record, Path(scratch), has_dtypes=hasattr(data, "dtypes"))
-            signature = derive_signature(plain, record, runs, probes)
+            signature = derive_signature(plain, record, runs, probes, warnings)
             setup = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
             writer = _Writer(plain, signature, setup, draft, to_object_name(destination.resolve().name, "ensemble"))
             stored = writer.write_members(progress, warnings)
             explanation = write_background(data, signature, setup, draft, warnings) if explain else None
-            records = writer.write_manifest(stored, len(runs), explanation, warnings)
+            cases = list_cases(signature, setup, len(runs), plain.prober)
+            spec = writer.write_spec(stored, cases, explanation, warnings)
+            writer.write_manifest(spec, cases)
         except (ValidationError, ManifestError) as error:
             raise SaveError(f"the ensemble exceeds what a manifest can declare: {error}") from error
+        drift = measure_drift(plain, signature, setup, own_outputs, warnings)
         difference = None
         if verify:
             progress.show("serving the folder from a new process", is_slow=True)
-            difference = verify_in_new_process(draft / MANIFEST)
+            # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
+            difference = _verify(writer, spec, cases, warnings) + drift
 
     formats = {name: str(member.source["format"]) for name, member in zip(members, stored, strict=True)}
+    warnings += plain.prober.list_warnings()
     warnings += _list_limits(signature)
-    report = SaveReport(destination / MANIFEST, formats, records, len(data), difference, warnings)
+    report = SaveReport(destination / MANIFEST, formats, cases.records, len(data), difference, warnings)
     with show_notes():
         note(str(report))
     return report
@@ -136,7 +151,7 @@ class _Progress:
             self._printed = time.monotonic()
 
 
-def _run_sample(plain: PlainEnsemble, sample: Sample, record: Record, progress: _Progress) -> list[Run]:
+def _run_sample(plain: PlainEnsemble, data: Any, sample: Sample, record: Record, progress: _Progress) -> list[Run]:
     """Run plain Python on as many records as its limits allow."""
     shapes = [{np.shape(each[leaf.tensor]) for each in sample.records} for leaf in record.leaves if leaf.dtype]
     has_files = len(shapes) < len(record.leaves)
@@ -147,26 +162,47 @@ def _run_sample(plain: PlainEnsemble, sample: Sample, record: Record, progress: 
     held_bytes = 0
     for first in range(0, count, size):
         progress.show(f"running plain Python: {first:,} of {count:,} records")
-        runs.append(plain.run(sample.take(range(first, min(first + size, count)))))
+        batch = sample.take(range(first, min(first + size, count)))
+        try:
+            runs.append(plain.run_timed(batch))
+        except SaveError:
+            check_index_unneeded(plain, data, batch)
+            raise
         held_bytes += runs[-1].size
         if held_bytes > _MAX_RUN_BYTES:
             break
     return runs
 
 
-def _check_contract(plain: PlainEnsemble, runs: Sequence[Run], record: Record) -> Record:
-    """Reject code that a server cannot reproduce, and return the record's layout for this code."""
-    check_repeatable(plain, runs)
-    if not plain.definition.is_batched:
-        return record
+def _check_batching(plain: PlainEnsemble, data: Any, runs: Sequence[Run], record: Record, warnings: list[str]) -> None:
+    """Reject batched code whose result for a record would depend on the batches that a server forms."""
+    check_whole_data(plain, data, runs, warnings)
+    if not plain.definition.has_user_code:
+        return
     sample = runs[0].sample
-    for run in runs[1:4] if len(sample.records) == 1 else ():
-        sample = sample.append(run.sample)
-    if plain.definition.has_user_code:
-        if len(sample.records) < 2:
-            raise SaveError("data: batched=True needs several records, which show whether rows depend on each other")
-        check_rows_independent(plain, sample, record)
-    return extend_categories(plain, runs[0], record)
+    if len(sample.records) == 1:  # independence needs several records
+        for run in runs[1:4]:
+            sample = sample.append(run.sample)
+    if len(sample.records) < 2:
+        raise SaveError("data: batched=True needs several records, which show whether rows depend on each other")
+    check_rows_independent(plain, sample, record)
+
+
+def _verify(writer: _Writer, spec: dict[str, Any], cases: StoredCases, warnings: list[str]) -> float:
+    """Return the server's largest difference from the stored results. A probe that it fails only adds a warning."""
+    try:
+        return verify_in_new_process(writer.folder / MANIFEST)
+    except VerificationError as error:
+        if not cases.synthetic or not cases.are_synthetic(error.records):
+            raise
+        outcome = "returns other results than plain Python" if error.records else "fails"
+    writer.write_manifest(spec, cases.drop_synthetic())
+    difference = verify_in_new_process(writer.folder / MANIFEST)
+    warnings.append(
+        f"the server {outcome} for synthetic records with missing, empty, infinite or fractional values; if clients "
+        "will send such values, add a record with them to `data`, and save again"
+    )
+    return difference
 
 
 @dataclass(frozen=True)
@@ -186,39 +222,47 @@ class _Writer:
         names_by_warning: dict[str, list[str]] = {}
         for index, model in enumerate(models):
             progress.show(f"writing member {index + 1} of {len(models)}, '{model.name}'")
-            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS))
+            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS, self.plain.prober))
             for warning in stored[-1].warnings:
                 names_by_warning.setdefault(warning, []).append(model.name)
         warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
         return stored
 
-    def write_manifest(
-        self, members: Sequence[StoredMember], sample_runs: int, explanation: dict[str, Any] | None, warnings: list[str]
-    ) -> int:
-        """Write the functions, the results and the manifest, and return the number of the sample's stored records."""
+    def write_spec(
+        self,
+        members: Sequence[StoredMember],
+        stored: StoredCases,
+        explanation: dict[str, Any] | None,
+        warnings: list[str],
+    ) -> dict[str, Any]:
+        """Write the functions, and return the manifest's spec without the results' file."""
         files = {FUNCTIONS_ROLE: self._write_functions(warnings)}
         spec = build_spec(self.signature, self.rule, members, files, self.folder)
         if explanation is not None:
             spec["explanation"] = explanation
-        cases, records = list_cases(self.signature, self.rule, sample_runs)
-        largest_mib = max(sum(values.nbytes for values in case.inputs.values()) // case.items for case in cases) >> 20
+        sizes = [sum(values.nbytes for values in case.inputs.values()) // case.items for case in stored.cases]
+        largest_mib = max(sizes) >> 20
         if _BODY_MARGIN * largest_mib > Serving().max_body_mib:
             spec["serving"] = {"maxBodyMib": _BODY_MARGIN * largest_mib}
+        return spec
 
+    def write_manifest(self, spec: dict[str, Any], stored: StoredCases) -> None:
+        """Write the results and the manifest."""
+        spec = deepcopy(spec)
         # The fingerprint is that of the manifest as every reader sees it, and does not cover the results' own file.
         manifest = self.folder / MANIFEST
         manifest.write_text(format_manifest(self.name, spec), "utf-8")
         fingerprint = compute_fingerprint(read_manifest(manifest).ensemble.spec)
-        write_results(self.folder / RESULTS, StoredResults(fingerprint, cases))
+        write_results(self.folder / RESULTS, StoredResults(fingerprint, stored.cases))
         spec["transforms"][0]["files"][RESULTS_ROLE] = describe_file(self.folder / RESULTS, self.folder)
         manifest.write_text(format_manifest(self.name, spec), "utf-8")
-        return records
 
     def _write_functions(self, warnings: list[str]) -> dict[str, Any]:
         definition = self.plain.definition
         layout = self.signature.layout
         objects = {"preprocess": [each.function for each in definition.functions], "combine": definition.combine}
         needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)
+        needs_pandas |= any(column.is_pandas_timestamp or find_time_zone(column) for column in layout.record.columns)
         pickled = pickle_objects(
             "the functions",
             objects,
@@ -245,4 +289,8 @@ def _list_limits(signature: Signature) -> list[str]:
     closed = [str(each.name) for each in columns if each.categories is not None and not each.extends_categories]
     if closed and signature.layout.takes_frames:
         warnings.append(f"{format_names(closed)}: a value beyond the categories of the dtype in `data` is missing")
+    for column in columns:
+        zone = find_time_zone(column)
+        if zone is not None:
+            warnings.append(f"{column.name}: your code gets each timestamp in {zone}, the time zone in `data`")
     return warnings

@@ -52,10 +52,14 @@ class Sample:
 
     frame: Any
     records: Sequence[dict[Any, Any]]
+    positions: Sequence[int] = ()
+    """Those of the records in `data`, unless some are synthetic."""
 
     def take(self, rows: Sequence[int]) -> Sample:
         """Return some of the records."""
-        return Sample(self.frame.iloc[list(rows)].reset_index(drop=True), [self.records[row] for row in rows])
+        frame = self.frame.iloc[list(rows)].reset_index(drop=True)
+        positions = [self.positions[row] for row in rows] if self.positions else []
+        return Sample(frame, [self.records[row] for row in rows], positions)
 
     def change_first(self, changes: Mapping[Any, Any]) -> Sample:
         """Return only the first record, with some other values."""
@@ -64,7 +68,8 @@ class Sample:
             dtype = frame[name].dtype
             if (identify_null(value) or isinstance(value, float)) and not can_hold_null(dtype):
                 dtype = object if dtype.kind == "b" else np.float64
-            frame[name] = pandas.Series(np.fromiter([value], object)).astype(dtype)
+            # Without `dtype=object`, pandas would infer a naive timestamp from NaT, which has no cast to a zone.
+            frame[name] = pandas.Series(np.fromiter([value], object), dtype=object).astype(dtype)
         return Sample(frame, [self.records[0] | dict(changes)])
 
     def append(self, other: Sample) -> Sample:
@@ -84,7 +89,7 @@ def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
         SaveError: `data` is not a table, or holds values that clients cannot send.
     """
     is_frame = isinstance(data, pandas.DataFrame)
-    frame = data if is_frame else _to_frame(data)
+    frame = to_frame(data)
     if frame.empty or not frame.columns.is_unique:
         raise SaveError("data: expected at least one record, and distinct names of columns")
     sample = _take_rows(data, frame, _choose_rows(frame, max_records))
@@ -93,14 +98,14 @@ def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
 
 def take_sample(data: Any, rows: Sequence[int]) -> Sample:
     """Return some records of the data that `read_sample` has accepted."""
-    return _take_rows(data, data if isinstance(data, pandas.DataFrame) else _to_frame(data), rows)
+    return _take_rows(data, to_frame(data), rows)
 
 
 def _take_rows(data: Any, whole: Any, rows: Sequence[int]) -> Sample:
     frame = whole.iloc[list(rows)].reset_index(drop=True)
     if data is whole:
-        return Sample(frame, frame.to_dict("records"))
-    return Sample(frame, [dict.fromkeys(frame) | dict(data[row]) for row in rows])
+        return Sample(frame, frame.to_dict("records"), rows)
+    return Sample(frame, [dict.fromkeys(frame) | dict(data[row]) for row in rows], rows)
 
 
 def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bool) -> Record:
@@ -122,7 +127,14 @@ def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bo
     )
 
 
-def _to_frame(data: Any) -> Any:
+def to_frame(data: Any) -> Any:
+    """Return a DataFrame itself, and a list of records as one.
+
+    Raises:
+        SaveError: `data` is neither.
+    """
+    if isinstance(data, pandas.DataFrame):
+        return data
     if not isinstance(data, list | tuple) or not all(isinstance(record, Mapping) for record in data):
         example = '[{"photo": Path("a.jpg")}] or [{"x": array}]'
         raise SaveError(f"data: expected a pandas DataFrame or a list of records, such as {example}")

@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
@@ -62,19 +63,29 @@ class Signature:
         return not has_groups or all(spec.fixed for spec in self.inputs)
 
 
-def derive_signature(plain: PlainEnsemble, record: Record, runs: Sequence[Run], probes: Probes) -> Signature:
-    """Derive the signature from the runs on the sample, and from the probes.
+def derive_signature(
+    plain: PlainEnsemble, record: Record, runs: Sequence[Run], probes: Probes, warnings: list[str]
+) -> Signature:
+    """Derive the signature from the runs on the sample, and from those kinds of probes that tensors can express.
 
     Raises:
-        SaveError: The ensemble cannot be expressed in tensors.
+        SaveError: The sample itself cannot be expressed in tensors.
     """
-    try:
-        return _derive(plain, record, [*runs, *probes.missing], probes)
-    except SaveError:
-        if not probes.missing:
-            raise
-    # The server rejects a record with such missing values, but the sample has none.
-    return _derive(plain, record, runs, probes)
+    cause = None
+    for kept in probes.list_subsets():
+        try:
+            signature = _derive(plain, record, [*runs, *kept.missing], kept)
+        except Exception as error:  # the result for a synthetic record may be anything
+            if not kept.missing and not kept.resized:
+                raise
+            cause = cause or summarize_error(error).removeprefix("SaveError: ")
+            continue
+        if len(kept.missing) < len(probes.missing):
+            warnings.append(f"a record with other missing values than those in `data` may fail: {cause}")
+        if len(kept.resized) < len(probes.resized):
+            warnings.append(f"a record of another size than those in `data` may fail: {cause}")
+        return signature
+    raise AssertionError("the last subset has no probes")
 
 
 @dataclass(frozen=True)
@@ -242,9 +253,8 @@ def _accepts_length(
     length: int,
 ) -> bool:
     tensors = stretch_rows(specs, example, length)
-    try:
-        for model in plain.definition.list_models(function):
-            predict_tensors(plain, model, layout, take_row(tensors, 0) if packs_rows else tensors)
-    except SaveError:
-        return False
+    arguments = take_row(tensors, 0) if packs_rows else tensors
+    for model in plain.definition.list_models(function):
+        if plain.prober.attempt(predict_tensors, plain, model, layout, arguments) is None:
+            return False
     return True

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from copy import deepcopy
+from types import CellType, FunctionType
 from typing import Any
 
 import torch
 
 _PARALLEL_WRAPPERS = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
-_HALF_DTYPES = (torch.float16, torch.bfloat16)
+HALF_DTYPES = (torch.float16, torch.bfloat16)
+_CONTAINER_DEPTH = 3
+"""A hook keeps its tensors in a list or a dictionary, which may be nested, or even hold itself."""
 
 
 def unwrap_module(module: Any) -> Any:
@@ -21,9 +26,13 @@ def unwrap_module(module: Any) -> Any:
 def copy_for_inference(module: Any) -> Any:
     """Return a copy on the CPU, in eval mode, in at least FP32, and without compilation or DataParallel."""
     module = unwrap_module(module)
+    memo = _copy_tensors(module)
     with torch.no_grad():  # TorchScript clones its own parameters
-        copy = deepcopy(module, _copy_tensors(module))
+        copy = deepcopy(module, memo)
     for parent in list(copy.modules()):
+        for hooks in (parent._forward_hooks, parent._forward_pre_hooks):
+            for key, hook in list(hooks.items()):
+                hooks[key] = _rebind_function(hook, memo)
         for name, child in parent.named_children():
             if hasattr(child, "_orig_mod"):
                 setattr(parent, name, child._orig_mod)
@@ -31,8 +40,10 @@ def copy_for_inference(module: Any) -> Any:
             parent.device_ids = []
         if hasattr(vars(parent).get("forward"), "_torchdynamo_orig_callable"):  # it would run the original
             del parent.forward
+        elif "forward" in vars(parent):
+            vars(parent)["forward"] = _rebind_function(vars(parent)["forward"], memo)
     copy.cpu().eval()
-    has_halves = any(parameter.dtype in _HALF_DTYPES for parameter in copy.parameters())
+    has_halves = any(parameter.dtype in HALF_DTYPES for parameter in copy.parameters())
     return copy.float() if has_halves else copy
 
 
@@ -40,10 +51,46 @@ def _copy_tensors(module: Any) -> dict[int, Any]:
     """Return a memo for `deepcopy`, which would allocate on the GPU, and rejects the results of `weight_norm`."""
     tensors = [*module.parameters(), *module.buffers()]
     for part in module.modules():
-        tensors += [value for value in vars(part).values() if isinstance(value, torch.Tensor)]
+        tensors += _find_tensors(vars(part), _CONTAINER_DEPTH)
     memo = {}
-    for tensor in tensors:
+    for tensor in {id(tensor): tensor for tensor in tensors}.values():
         copy = tensor.detach().to("cpu", copy=True)
         is_parameter = isinstance(tensor, torch.nn.Parameter)
         memo[id(tensor)] = torch.nn.Parameter(copy, requires_grad=False) if is_parameter else copy
     return memo
+
+
+def _find_tensors(value: Any, depth: int) -> Iterator[Any]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif depth and isinstance(value, dict | list | tuple):
+        for child in value.values() if isinstance(value, dict) else value:
+            yield from _find_tensors(child, depth - 1)
+
+
+def _rebind_function(function: Any, memo: dict[int, Any]) -> Any:
+    """Return a function that refers to the copies in a memo of `deepcopy`, and not to their originals.
+
+    `deepcopy` shares functions, so the hook `lambda ...: self.features.append(...)` would write to the original.
+    """
+    if not isinstance(function, FunctionType):
+        return function
+    cells = []
+    for cell in function.__closure__ or ():
+        cells.append(cell)
+        with suppress(ValueError, KeyError):  # it is empty, or holds no part of the module
+            cells[-1] = CellType(memo[id(cell.cell_contents)])
+    namespace = function.__globals__
+    names = [name for name in function.__code__.co_names if name in namespace]
+    copied = {name: memo[id(namespace[name])] for name in names if id(namespace[name]) in memo}
+    defaults = tuple(memo.get(id(value), value) for value in function.__defaults__ or ())
+    # Unless it must change, the namespace stays shared, because `forward` may read a global that the hook sets.
+    rebound = FunctionType(function.__code__, namespace | copied if copied else namespace, None, defaults, tuple(cells))
+    rebound.__kwdefaults__ = function.__kwdefaults__
+    vars(rebound).update(vars(function))
+    is_changed = copied or _list_ids(cells, defaults) != _list_ids(function.__closure__, function.__defaults__)
+    return rebound if is_changed else function
+
+
+def _list_ids(cells: Sequence[CellType] | None, defaults: Sequence[Any] | None) -> list[int]:
+    return list(map(id, (*(cells or ()), *(defaults or ()))))

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import io
-import logging
 import os
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,8 +18,9 @@ from ensemble_runtime.functions.calls import pass_arguments
 from ensemble_runtime.functions.layout import Form, MemberLayout
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.structures import flatten_output, rebuild
+from ensemblectl.saving.writers.guards import add_guard_examples
 from ensemblectl.saving.writers.onnx_files import check_onnx_file
-from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
+from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 
 
 class _Exportable(torch.nn.Module):  # type: ignore[misc]
@@ -75,19 +74,15 @@ def _write_quietly(
 
 @contextmanager
 def _silence_exporters() -> Iterator[None]:
-    """Hide their progress, their warnings, and the graphs that they print when they fail."""
-    disabled = logging.root.manager.disable
-    logging.disable(logging.CRITICAL)
+    """Hide the graph that the tracer prints from C++ when it fails. The caller hides the output of Python."""
     stdout = os.dup(1)
     try:
         with Path(os.devnull).open("wb") as nothing:
-            os.dup2(nothing.fileno(), 1)  # the tracer prints from C++
-        with warnings.catch_warnings(action="ignore"), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-            yield
+            os.dup2(nothing.fileno(), 1)
+        yield
     finally:
         os.dup2(stdout, 1)
         os.close(stdout)
-        logging.disable(disabled)
 
 
 def _list_dynamic_axes(spec: TensorSpec, task: Task) -> dict[int, str]:
@@ -102,16 +97,26 @@ def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredM
     for spec in task.outputs:  # an output's lengths need not be those of an input
         own = _list_dynamic_axes(spec, task)
         axes[spec.name] = {axis: f"{spec.name}_{name}" if axis else name for axis, name in own.items()}
-    with warnings.catch_warnings(record=True, action="always", category=torch.jit.TracerWarning) as caught:
+    with _record_python_reads() as places:
         if _has_torchscript(module):  # the exporter's own tracer cannot call it
             module = torch.jit.trace(module, arguments, check_trace=False)
         torch.onnx.export(module, arguments, path, dynamo=False, dynamic_axes=axes, **_name_tensors(task))
+    if places:
+        raise UnsuitableError(f"{places[0]} reads a tensor in Python")
+    return _describe_onnx_file(task, path)
+
+
+@contextmanager
+def _record_python_reads() -> Iterator[list[str]]:
+    """Yield a list that, after the block, has each line at which the tracer has frozen a value or a size."""
+    places: list[str] = []
+    with warnings.catch_warnings(record=True, action="always", category=torch.jit.TracerWarning) as caught:
+        yield places
     torch_folder = Path(torch.__file__).parent
     for warning in caught or ():
         is_from_torch = Path(warning.filename).is_relative_to(torch_folder)  # its checks of shapes are harmless
         if warning.category is torch.jit.TracerWarning and not is_from_torch:
-            raise UnsuitableError(f"{warning.filename}:{warning.lineno} reads a tensor in Python")
-    return _describe_onnx_file(task, path)
+            places.append(f"{warning.filename}:{warning.lineno}")
 
 
 def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
@@ -122,7 +127,7 @@ def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
     except torch.onnx.OnnxExporterError as error:  # its message is only general advice
         raise error.__cause__ or error from None
     program.save(path)
-    return _describe_onnx_file(task, path)
+    return _describe_onnx_file(add_guard_examples(task, program.exported_program), path)
 
 
 def _name_tensors(task: Task) -> dict[str, list[str]]:
@@ -137,7 +142,7 @@ def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
 def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
     axes = tuple(dict.fromkeys(_list_dynamic_axes(spec, task), torch.export.Dim.DYNAMIC) for spec in task.inputs)
     program = torch.export.export(module, tuple(arguments), dynamic_shapes=(axes,), strict=False)
-    _check_module(task, program.module())
+    _check_module(add_guard_examples(task, program), program.module())
     path = task.make_path(".pt2")
     program.example_inputs = (tuple(map(torch.zeros_like, arguments)), {})  # the real ones are the user's data
     torch.export.save(program, path)
@@ -145,17 +150,22 @@ def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
 
 
 def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
-    traced = torch.jit.trace(module, arguments, check_trace=False)
+    with _record_python_reads() as places:
+        traced = torch.jit.trace(module, arguments, check_trace=False)
     _check_module(task, traced)
     path = task.make_path(".pt")
     traced.save(str(path))
-    return StoredMember(path, {"format": ModelFormat.TORCH_SCRIPT}, _map_positions(task))
+    # No other format holds scripted parts, and the line may be a harmless assertion.
+    remedy = "if it decides a branch, pass the whole module through `torch.jit.script`"
+    notes = [f"{place} reads a tensor in Python, which tracing has frozen; {remedy}" for place in dict.fromkeys(places)]
+    return StoredMember(path, {"format": ModelFormat.TORCH_SCRIPT}, _map_positions(task), warnings=notes)
 
 
 def _check_module(task: Task, exported: Any) -> None:
     for example in task.examples:
-        outputs = exported(*(torch.from_numpy(example.inputs[spec.name].copy()) for spec in task.inputs))
-        check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
+        with naming_shapes(example):
+            outputs = exported(*(torch.from_numpy(example.inputs[spec.name].copy()) for spec in task.inputs))
+            check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
 
 
 def _map_positions(task: Task) -> dict[str, dict[str, str]]:

@@ -12,7 +12,7 @@ from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.storage.external_data import list_model_files
 from ensemblectl.export.commands import EXPORT, ExportRequest
 from ensemblectl.host.client import run_runtime_command
-from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
+from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 
 _NUMPY_TYPES = {"tensor(float)": "float32", "tensor(double)": "float64"}
 
@@ -39,7 +39,8 @@ def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[st
         raise UnsuitableError("its outputs do not depend on its inputs")
     for example in task.examples:
         feed = {names[name]: example.inputs[name].astype(types[names[name]]) for name in taken}
-        check_outputs(example.outputs, session.run(None, feed), tolerances.FP32.relative)
+        with naming_shapes(example):
+            check_outputs(example.outputs, session.run(None, feed), tolerances.FP32.relative)
     return taken
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.functions.layout import MemberLayout
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.saving.definition import Model
+from ensemblectl.saving.prober import Prober
 
 
 class UnsuitableError(Exception):
@@ -36,6 +39,7 @@ class Task:
     outputs: Sequence[TensorSpec]
     examples: Sequence[Example]
     folder: Path
+    prober: Prober
 
     def make_path(self, suffix: str) -> Path:
         """Return the path of the member's file."""
@@ -54,6 +58,17 @@ class StoredMember:
     inputs: Sequence[str] | None = None
     """The inputs that the file takes, if those are not all that its function returns."""
     warnings: Sequence[str] = ()
+
+
+@contextmanager
+def naming_shapes(example: Example) -> Iterator[None]:
+    """Turn any failure of an export on an example into an `UnsuitableError` that has the example's shapes."""
+    try:
+        yield
+    except Exception as error:  # the runtimes raise arbitrary exceptions
+        shapes = ", ".join(str(list(values.shape)) for values in example.inputs.values())
+        cause = str(error) if isinstance(error, UnsuitableError) else summarize_error(error)
+        raise UnsuitableError(f"its export fails for inputs of shape {shapes}: {cause}") from error
 
 
 def check_outputs(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> None:

@@ -1,0 +1,142 @@
+"""Runs the user's code on synthetic inputs, for which it was never written.
+
+Such a call may raise, warn, print or never return. None of that reaches the user, who did not pass that input.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import io
+import logging
+import signal
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr, redirect_stdout
+from typing import ParamSpec, TypeVar
+
+import numpy as np
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+_FIRST_LIMIT_SECONDS = 20.0
+_LATER_LIMIT_SECONDS = 2.0
+"""Code that has hung once will probably hang on similar inputs."""
+_SLOWDOWN = 50
+"""A longer input may take this multiple of the slowest call on `data`."""
+_REPEAT_SECONDS = 0.1
+"""The interrupt is repeated, because a bare `except` swallows it."""
+
+
+class _Timeout(BaseException):
+    """Not an `Exception`, which the user's code may catch."""
+
+
+class Prober:
+    """Makes calls whose failure is no error, each with a time limit."""
+
+    def __init__(self) -> None:
+        self.slowest_seconds = 0.0
+        """The longest duration of the whole ensemble on records of `data`."""
+        self.timeouts = 0
+        """The number of calls that were interrupted."""
+
+    def attempt(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T | None:
+        """Return the result of a call, or None if it fails or exceeds the time limit."""
+        least_seconds = _LATER_LIMIT_SECONDS if self.timeouts else _FIRST_LIMIT_SECONDS
+        seconds = max(least_seconds, _SLOWDOWN * self.slowest_seconds)
+        with silence_output():
+            try:
+                with _limit_time(seconds):
+                    return function(*args, **kwargs)
+            except _Timeout:
+                self.timeouts += 1
+            except (Exception, SystemExit):  # the user's code may raise anything
+                return None
+        return None
+
+    def list_warnings(self) -> list[str]:
+        """Report the checks that have not run."""
+        if not self.timeouts:
+            return []
+        return [
+            f"your code was too slow on {self.timeouts} synthetic inputs, such as long texts, so these are unchecked; "
+            "add such records to `data` if clients will send them"
+        ]
+
+
+@contextmanager
+def silence_output() -> Iterator[None]:
+    """Hide warnings, log records and printed text."""
+    disabled = logging.root.manager.disable
+    logging.disable(logging.CRITICAL)
+    try:
+        with (
+            warnings.catch_warnings(action="ignore"),
+            np.errstate(all="ignore"),
+            redirect_stdout(_make_sink()),
+            redirect_stderr(_make_sink()),
+        ):
+            yield
+    finally:
+        logging.disable(disabled)
+
+
+def _make_sink() -> io.TextIOWrapper:
+    """Unlike a `StringIO`, it has the `buffer` and the `encoding` of a standard stream."""
+    return io.TextIOWrapper(io.BytesIO(), "utf-8", errors="replace")
+
+
+def _limit_time(seconds: float) -> AbstractContextManager[None]:
+    """Raise `_Timeout` in the block after so many seconds. A call into a C library may have to return first."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    # Python cannot restore a handler that C code has installed.
+    if is_main_thread and hasattr(signal, "SIGALRM") and signal.getsignal(signal.SIGALRM) is not None:
+        return _interrupt_with_signal(seconds)
+    return _interrupt_from_thread(seconds)
+
+
+@contextmanager
+def _interrupt_with_signal(seconds: float) -> Iterator[None]:
+    """A signal also ends a sleep and a regular expression, but only the main thread receives it."""
+
+    def interrupt(*_: object) -> None:
+        raise _Timeout
+
+    started = time.monotonic()
+    outer_seconds, outer_interval = signal.setitimer(signal.ITIMER_REAL, 0)
+    outer_handler = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        try:
+            signal.setitimer(signal.ITIMER_REAL, seconds, _REPEAT_SECONDS)
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)  # the interrupt may have preceded the inner call
+        signal.signal(signal.SIGALRM, outer_handler)
+        if outer_seconds:  # the caller's own alarm
+            remaining = outer_seconds - (time.monotonic() - started)
+            signal.setitimer(signal.ITIMER_REAL, max(remaining, _REPEAT_SECONDS), outer_interval)
+
+
+@contextmanager
+def _interrupt_from_thread(seconds: float) -> Iterator[None]:
+    thread = ctypes.c_ulong(threading.get_ident())
+    running = threading.Lock()
+
+    def interrupt() -> None:
+        delay = seconds
+        while not running.acquire(timeout=delay):
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(_Timeout))
+            delay = _REPEAT_SECONDS
+
+    watchdog = threading.Thread(target=interrupt, name="save-probe-timeout", daemon=True)
+    try:
+        with running:
+            watchdog.start()
+            yield
+    finally:
+        watchdog.join()  # no interrupt may arrive after the block

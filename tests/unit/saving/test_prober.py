@@ -1,0 +1,73 @@
+"""The time limit of a call on a synthetic input."""
+
+from __future__ import annotations
+
+import re
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from ensemblectl.saving import prober
+from ensemblectl.saving.prober import Prober
+
+
+@pytest.fixture
+def short_limit(monkeypatch):
+    monkeypatch.setattr(prober, "_FIRST_LIMIT_SECONDS", 0.02)
+
+
+def loop():
+    while True:
+        with suppress(Exception):
+            sum(range(100))
+
+
+def swallow_one_interrupt():
+    with suppress(BaseException):
+        loop()
+    loop()
+
+
+def backtrack():
+    return re.fullmatch(r"(a+)+b", "a" * 64)
+
+
+@pytest.mark.parametrize("function", [loop, swallow_one_interrupt, backtrack])
+def test_endless_call_is_interrupted(short_limit, function):
+    own = Prober()
+    assert own.attempt(function) is None
+    assert own.timeouts == 1
+    assert own.list_warnings()
+
+
+def test_endless_call_is_interrupted_outside_the_main_thread(short_limit):
+    own = Prober()
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(own.attempt, loop).result() is None
+        assert pool.submit(own.attempt, abs, -1).result() == 1
+    assert own.timeouts == 1
+
+
+def test_callers_alarm_is_restored():
+    def handler(*_):
+        raise AssertionError
+
+    earlier = signal.signal(signal.SIGALRM, handler)
+    signal.alarm(1000)
+    try:
+        assert Prober().attempt(abs, -1) == 1
+        assert signal.getsignal(signal.SIGALRM) is handler
+    finally:
+        remaining = signal.alarm(0)
+        signal.signal(signal.SIGALRM, earlier)
+    assert remaining > 900
+
+
+def test_keyboard_interrupt_ends_the_caller():
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Prober().attempt(interrupt)
