@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import onnxruntime
 import torch
 
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
+from ensemblectl.authoring.onnx_file import OnnxFile
+from ensemblectl.authoring.torch_export import TorchExport
 from ensemblectl.export.commands import ExportRequest
 
 Tensors: TypeAlias = Mapping[str, torch.Tensor]
@@ -77,23 +78,16 @@ class ExportJob:
             self.outputs = list(expected)
             if any(x.isnan().any() for x in expected.values()):
                 raise ModelInvalidError("returns NaN for synthetic inputs; check its weights for NaN")
-            dynamic = {"dynamic_shapes": (tuple(axes.values()),)} if dynamo else {"dynamic_axes": axes}
-            torch.onnx.export(
-                wrapper,
-                tuple(traced.values()),
-                self.folder / "model.onnx",
-                input_names=list(traced),
-                output_names=self.outputs,
-                dynamo=dynamo,
-                verbose=False,
-                **dynamic,
-            )
+        export = TorchExport(wrapper, list(traced.values()), axes, self.outputs)
+        if dynamo:
+            export.export(self.folder / "model.onnx", separates_weights=True)
+        else:
+            export.trace(self.folder / "model.onnx")
         self.validate(validation, [x.numpy() for x in expected.values()])
 
     def validate(self, inputs: Tensors, expected: Sequence[Any]) -> None:
         """Raise `ModelInvalidError` unless ``model.onnx`` returns the expected arrays."""
-        session = onnxruntime.InferenceSession(self.folder / "model.onnx", providers=["CPUExecutionProvider"])
-        found = session.run(None, {x.name: inputs[x.name].numpy() for x in session.get_inputs()})
+        found = OnnxFile(self.folder / "model.onnx").run({name: x.numpy() for name, x in inputs.items()})
         if (gap := relative_difference(expected, found)) > tolerances.FP32.relative:
             raise ModelInvalidError(f"export validation failed: outputs differ by {gap:.1%}")
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import onnxruntime
 import torch
 from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
 from nnunetv2.postprocessing.remove_connected_components import remove_all_but_largest_component_from_segmentation
@@ -20,6 +19,8 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.integrations.nnunet.schema import LOGITS, MODEL_FILE, PATCH, NnUNetModel, name_member
+from ensemblectl.authoring.onnx_file import OnnxFile
+from ensemblectl.authoring.torch_export import TorchExport
 from ensemblectl.integrations.nnunet.commands import ExportedFolds, FoldExportRequest
 
 
@@ -103,16 +104,8 @@ def _write_network(network: Any, shape: tuple[int, ...], path: Path) -> None:
         expected = network(other).numpy()
         if not np.isfinite(expected).all():
             raise ModelInvalidError(f"{path.stem} returns NaN or infinity; its training has diverged")
-        torch.onnx.export(
-            network,
-            (traced,),
-            path,
-            input_names=[PATCH],
-            output_names=[LOGITS],
-            dynamic_axes={PATCH: {0: "rows"}, LOGITS: {0: "rows"}},
-            dynamo=False,
-        )
-    session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
-    difference = relative_difference([expected], session.run(None, {PATCH: other.numpy()}))
+    batch_axis = {0: "rows"}
+    TorchExport(network, [traced], {PATCH: batch_axis}, [LOGITS], {LOGITS: batch_axis}).trace(path)
+    difference = relative_difference([expected], OnnxFile(path).run({PATCH: other.numpy()}))
     if difference > tolerances.FP32.relative:
         raise ModelInvalidError(f"export validation of {path.stem} failed: outputs differ by {difference:.1%}")

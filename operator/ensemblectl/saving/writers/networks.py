@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -18,6 +17,7 @@ from ensemble_runtime.functions.calls import pass_arguments
 from ensemble_runtime.functions.layout import Form, MemberLayout
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.structures import flatten_output, rebuild
+from ensemblectl.authoring.torch_export import TorchExport, record_frozen_lines
 from ensemblectl.saving.writers.guards import add_guard_examples
 from ensemblectl.saving.writers.onnx_files import check_onnx_file
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
@@ -90,48 +90,33 @@ def _list_dynamic_axes(spec: TensorSpec, task: Task) -> dict[int, str]:
     return batch | {axis: f"length{axis}" for axis, size in enumerate(spec.shape, start=1) if size == -1}
 
 
-def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
-    """The tracer is many times as fast as torch.export, but records only the branch that the example takes."""
-    path = task.make_path(".onnx")
-    axes = {spec.name: _list_dynamic_axes(spec, task) for spec in task.inputs}
+def _plan_export(task: Task, module: Any, arguments: Sequence[Any]) -> TorchExport:
+    inputs = {spec.name: _list_dynamic_axes(spec, task) for spec in task.inputs}
+    outputs = {}
     for spec in task.outputs:  # an output's lengths need not be those of an input
         own = _list_dynamic_axes(spec, task)
-        axes[spec.name] = {axis: f"{spec.name}_{name}" if axis else name for axis, name in own.items()}
-    with _record_python_reads() as places:
+        outputs[spec.name] = {axis: f"{spec.name}_{name}" if axis else name for axis, name in own.items()}
+    return TorchExport(module, arguments, inputs, list(outputs), outputs)
+
+
+def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    path = task.make_path(".onnx")
+    with record_frozen_lines() as lines:
         if _has_torchscript(module):  # the exporter's own tracer cannot call it
             module = torch.jit.trace(module, arguments, check_trace=False)
-        torch.onnx.export(module, arguments, path, dynamo=False, dynamic_axes=axes, **_name_tensors(task))
-    if places:
-        raise UnsuitableError(f"{places[0]} reads a tensor in Python")
+    lines += _plan_export(task, module, arguments).trace(path)
+    if lines:
+        raise UnsuitableError(f"{lines[0]} reads a tensor in Python")
     return _describe_onnx_file(task, path)
-
-
-@contextmanager
-def _record_python_reads() -> Iterator[list[str]]:
-    """Yield a list that, after the block, has each line at which the tracer has frozen a value or a size."""
-    places: list[str] = []
-    with warnings.catch_warnings(record=True, action="always", category=torch.jit.TracerWarning) as caught:
-        yield places
-    torch_folder = Path(torch.__file__).parent
-    for warning in caught or ():
-        is_from_torch = Path(warning.filename).is_relative_to(torch_folder)  # its checks of shapes are harmless
-        if warning.category is torch.jit.TracerWarning and not is_from_torch:
-            places.append(f"{warning.filename}:{warning.lineno}")
 
 
 def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
     path = task.make_path(".onnx")
-    axes = (tuple(_list_dynamic_axes(spec, task) for spec in task.inputs),)
     try:
-        program = torch.onnx.export(module, arguments, dynamo=True, dynamic_shapes=axes, **_name_tensors(task))
+        program = _plan_export(task, module, arguments).export(path)
     except torch.onnx.OnnxExporterError as error:  # its message is only general advice
         raise error.__cause__ or error from None
-    program.save(path)
     return _describe_onnx_file(add_guard_examples(task, program.exported_program), path)
-
-
-def _name_tensors(task: Task) -> dict[str, list[str]]:
-    return {"input_names": [spec.name for spec in task.inputs], "output_names": [spec.name for spec in task.outputs]}
 
 
 def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
@@ -150,14 +135,14 @@ def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
 
 
 def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
-    with _record_python_reads() as places:
+    with record_frozen_lines() as lines:
         traced = torch.jit.trace(module, arguments, check_trace=False)
     _check_module(task, traced)
     path = task.make_path(".pt")
     traced.save(str(path))
     # No other format holds scripted parts, and the line may be a harmless assertion.
     remedy = "if it decides a branch, pass the whole module through `torch.jit.script`"
-    notes = [f"{place} reads a tensor in Python, which tracing has frozen; {remedy}" for place in dict.fromkeys(places)]
+    notes = [f"{line} reads a tensor in Python, which tracing has frozen; {remedy}" for line in dict.fromkeys(lines)]
     return StoredMember(path, {"format": ModelFormat.TORCH_SCRIPT}, _map_positions(task), warnings=notes)
 
 

@@ -5,24 +5,14 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.storage.external_data import list_model_files
+from ensemblectl.authoring.onnx_file import OnnxFile
 from ensemblectl.export.commands import EXPORT, ExportRequest
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
-
-_NUMPY_TYPES = {"tensor(float)": "float32", "tensor(double)": "float64"}
-
-
-def _open_session(path: Path) -> Any:
-    import onnxruntime
-
-    options = onnxruntime.SessionOptions()
-    options.log_severity_level = 4  # a failure is reported once, as an exception
-    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
 
 
 def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[str]:
@@ -31,16 +21,14 @@ def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[st
     Raises:
         Exception: The file does not reproduce plain Python.
     """
-    session = _open_session(path)
-    types = {tensor.name: tensor.type.replace("tensor(", "").removesuffix(")") for tensor in session.get_inputs()}
-    types |= {tensor.name: _NUMPY_TYPES[tensor.type] for tensor in session.get_inputs() if tensor.type in _NUMPY_TYPES}
-    taken = [name for name, own in names.items() if own in types]  # an exporter drops the unused ones
+    graph = OnnxFile(path)
+    taken = [name for name, own in names.items() if own in graph.inputs]
     if not taken:
         raise UnsuitableError("its outputs do not depend on its inputs")
     for example in task.examples:
-        feed = {names[name]: example.inputs[name].astype(types[names[name]]) for name in taken}
+        feed = {names[name]: example.inputs[name] for name in taken}
         with naming_shapes(example):
-            check_outputs(example.outputs, session.run(None, feed), tolerances.FP32.relative)
+            check_outputs(example.outputs, graph.run(feed), tolerances.FP32.relative)
     return taken
 
 
@@ -56,10 +44,10 @@ def write_keras(task: Task) -> StoredMember:
         path.parent.mkdir()
         for part in list_model_files(Path(exported["file"])):
             part.rename(path.parent / part.name)
-    session = _open_session(path)
-    names = _match_keras_inputs(task, [tensor.name for tensor in session.get_inputs()])
+    graph = OnnxFile(path)
+    names = _match_keras_inputs(task, graph.inputs)
     check_onnx_file(task, path, names)
-    outputs = {spec.name: tensor.name for spec, tensor in zip(task.outputs, session.get_outputs(), strict=True)}
+    outputs = {spec.name: own for spec, own in zip(task.outputs, graph.outputs, strict=True)}
     return StoredMember(path, {"format": ModelFormat.ONNX}, {"inputs": names, "outputs": outputs})
 
 
