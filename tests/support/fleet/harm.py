@@ -76,7 +76,13 @@ class ServingPodsStopLast:
     def _find_surplus(self, device_type: str) -> str | None:
         """Return an ensemble of low priority that has several replicas, all on this type and on schedulable nodes."""
         machines = self._facts.fleet.nodes.machines
-        for name, decision in self._facts.decisions.items():
+        decisions = self._facts.decisions
+        nominations = [decision.shortage.nomination for decision in decisions.values() if decision.shortage.nomination]
+        # Another preemptor may be taking that surplus in the same cycle.
+        victims = {pod.namespace for nomination in nominations for pod in nomination.victims}
+        for name, decision in decisions.items():
+            if name in victims:
+                continue
             devices = [device for plan in decision.placement.plans.values() for device in plan.devices]
             is_usable = all(device.type == device_type and not machines[device.node].is_cordoned for device in devices)
             if not self._facts.is_high(name) and len(decision.placement.plans) > 1 and is_usable:
