@@ -15,6 +15,7 @@ import pytest
 
 from ensemble_operator.planner import Problem
 from ensemblectl.cli.main import main
+from support.progress_lines import drop_progress
 
 
 @pytest.fixture(scope="session")
@@ -49,6 +50,7 @@ def ensemblectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[...
             pytest.raises(SystemExit) as exited,
         ):
             main()
-        return subprocess.CompletedProcess(sys.argv, exited.value.code, stdout.getvalue(), stderr.getvalue())
+        messages = drop_progress(stderr.getvalue())
+        return subprocess.CompletedProcess(sys.argv, exited.value.code, stdout.getvalue(), messages)
 
     return run

@@ -39,6 +39,7 @@ from ensemblectl.local.planning import prepare_planning
 from support.fixed_profiles import pin_plan
 from support.load_clock import use_response_clock
 from support.main_job import read_json, restore_sigint
+from support.progress_lines import drop_progress
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
 
@@ -451,7 +452,7 @@ def test_members_are_profiled_once_for_each_data_file(ensemblectl: Run, tmp_path
     np.save(data, np.ones((3, 4), np.float32))
     profiled = ensemblectl("profile", manifest, "--data", data)
     assert profiled.returncode == 0 and "profiled" in profiled.stderr and "synthetic" not in profiled.stderr
-    assert ensemblectl("plan", manifest, "--data", data).stderr == ""
+    assert drop_progress(ensemblectl("plan", manifest, "--data", data).stderr) == ""
     np.save(data, np.ones((3, 5), np.float32))
     rejected = ensemblectl("up", manifest, "--data", data, "--port", free_ports(1)[0])
     assert rejected.returncode == 65 and "data" in rejected.stderr and "Traceback" not in rejected.stderr

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from ensemblectl.verify import members, records
 from ensemblectl.verify.references.check import check_members
 from support.fixed_profiles import pin_plan
 from support.main_job import serve
+from support.progress_lines import drop_progress
 from support.testbed.processes import wait_for
 
 MANIFEST = Path("ensemble.yaml")
@@ -74,11 +74,6 @@ def save_graph(body: str, file: str = "net.onnx") -> None:
 
 
 @pytest.mark.extended
-def drop_progress(text: str) -> str:
-    """Remove the lines that a step logs only if it takes long."""
-    return re.sub(r"(?m)^.* \(after \d+ s\)\n", "", text)
-
-
 def test_fifteen_members_need_at_most_ten_lines() -> None:
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(20, 4)), columns=["age", "debt", "rent", "income"])
     table.to_csv("rows.csv", index=False)
