@@ -12,7 +12,7 @@ from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 
 NODES_TO_BLAME = 3
 """The number of nodes on which a new revision may fail before it is rolled back."""
-_PROBE_FAILS = "it is running, but its readiness probe fails"
+PROBE_FAILS = "it is running, but its readiness probe fails"
 _FINALIZER_SECONDS = 5.0
 """The time for a controller such as Kueue to remove its finalizer from a pod that has ended."""
 _TERMINATION_SLACK_SECONDS = 60.0
@@ -71,8 +71,8 @@ def judge_new_revision(
     faults = _select_failures(decision)
     everywhere = _describe_failure_everywhere(pods, revision, faults)
     if everywhere is not None:
-        return Progress(late=everywhere)
-    if progress.late_pod is None:
+        return Progress(late=_add_earlier_causes(progress.late or everywhere, faults))
+    if progress.late is None or progress.late_pod is None:
         return progress
 
     overdue = [pods[name] for name in progress.overdue]
@@ -85,7 +85,15 @@ def judge_new_revision(
         is_worth_a_move = bool(serving) or pod.has_node_error
         if is_worth_a_move and pod.node not in faults:
             return Progress(overdue=progress.overdue)
-    return progress
+    return replace(progress, late=_add_earlier_causes(progress.late, faults))
+
+
+def _add_earlier_causes(message: str, faults: Mapping[str, NodeFault]) -> str:
+    """Append the other causes of a revision's failures. Its last pod may have had no time to show the real one."""
+    for node, fault in sorted(faults.items()):
+        if fault.message not in message:
+            message += f"; on {node}, {fault.message}"
+    return message
 
 
 def _select_failures(decision: Decision) -> dict[str, NodeFault]:
@@ -105,7 +113,7 @@ def _describe_failure_everywhere(
         return None
     for pod in pods.values():
         if pod.node in faults and pod.uid in faults[pod.node].pods:
-            return f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {pod.problem or _PROBE_FAILS}"
+            return f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {pod.problem or PROBE_FAILS}"
     return None
 
 
@@ -161,7 +169,7 @@ def _check_ages(ages: Mapping[str, float], pods: Mapping[str, ManagedPod], timeo
     due = min((seconds for seconds in seconds_left if seconds > 0), default=None)
     if ages[slowest] < timeout:
         return Progress(due=due, overdue=overdue)
-    late = f"pod {slowest} was not ready within {timeout:g} s: {pods[slowest].problem or _PROBE_FAILS}"
+    late = f"pod {slowest} was not ready within {timeout:g} s: {pods[slowest].problem or PROBE_FAILS}"
     return Progress(late=late, due=due, late_pod=slowest, overdue=overdue)
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.decision import QUEUED
 from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
+from ensemble_operator.controller.rollout.progress import PROBE_FAILS
 from ensemble_operator.inventory.pools import make_pool_wildcard
 
 _UNSCHEDULABLE_SECONDS = 5.0
@@ -72,7 +73,7 @@ def diagnose_overdue(pod: ManagedPod, *, is_known_to_work: bool) -> Symptom:
     reason = find_node_error(pod)
     if reason is None and is_known_to_work and not pod.cannot_pull:
         reason = FaultReason.POD_NOT_READY
-    return Symptom(frozenset({pod.node}), reason, pod.problem or "the pod missed its progress deadline")
+    return Symptom(frozenset({pod.node}), reason, pod.problem or PROBE_FAILS)
 
 
 def find_node_error(pod: ManagedPod) -> FaultReason | None:

@@ -108,6 +108,20 @@ def test_bad_revision_is_rolled_back_and_blames_no_node(fleet, image, strategy, 
     assert not [event for event in fleet.api.events if "avoid" in event["message"]]
 
 
+def test_rollback_names_the_cause_on_each_node(fleet):
+    fleet.add_node("home", A100)
+    fleet.add_ensemble("model", **ROLLOUT)
+    fleet.run(30)
+    fleet.add_node("first", A100, is_broken=True, failure=Failure.HOOK)
+    fleet.add_node("second", A100, is_broken=True, failure=Failure.HANG)
+
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(DEADLINE + 120, round_seconds=10)
+
+    message = fleet.get_condition("model", "Degraded")["message"]
+    assert f"was not ready within {DEADLINE} s" in message and "version mismatch" in message
+
+
 def test_rolled_back_revision_takes_its_blame_with_it(fleet):
     fleet.add_node("home", A100)
     fleet.add_ensemble("model")
