@@ -28,7 +28,9 @@ def keep_serving_replica(
     The last one stops only if no pods are desired, if the spec chooses a gap, or if its replacement has no other
     devices than its own.
     """
-    if not removals or not wanted or strategy is Strategy.RECREATE:
+    if not removals or not wanted:
+        return tuple(removals)
+    if strategy is Strategy.RECREATE and not _is_moving(pods, wanted):
         return tuple(removals)
     removed = {removal.pod.name for removal in removals}
     serving = _list_serving_sets(pods)
@@ -49,6 +51,14 @@ def would_leave_gap(pods: Iterable[ManagedPod], removed: Collection[str]) -> boo
     serving = {pod.replica for pod in available if pod.is_in_service}
     stopped = {pod.replica for pod in available if pod.uid in removed}
     return bool(serving) and serving <= stopped
+
+
+def _is_moving(pods: Sequence[RunningPod], wanted: Sequence[DesiredPodSet]) -> bool:
+    """Return whether the desired pods exist beside others of their revision, as after a drain that was called off."""
+    live = [pod for pod in pods if not pod.deleting]
+    names = {name for pod_set in wanted for name in pod_set.pods}
+    has_one_revision = {pod.revision for pod in live} == {wanted[0].revision}
+    return has_one_revision and names <= {pod.name for pod in live}
 
 
 def _list_serving_sets(pods: Sequence[RunningPod]) -> list[_PodSet]:

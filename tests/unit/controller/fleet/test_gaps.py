@@ -92,6 +92,19 @@ def test_scale_down_with_a_bad_image_leaves_a_replica(fleet):
     assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "RolledBack"
 
 
+def test_drain_that_is_called_off_stops_no_replica_with_recreate(fleet):
+    start_model(fleet, rollout={"strategy": "Recreate"})
+    fleet.add_node("other", A100)
+    counts = count_endpoints(fleet)
+    fleet.cordon("home")
+    fleet.run(5)
+
+    fleet.cordon("home", is_cordoned=False)
+    fleet.run(40)
+
+    assert min(counts) == 1 and len(fleet.list_pods("model")) == 1
+
+
 def test_only_replica_without_a_surge_still_changes_its_node(fleet):
     start_model(fleet, rollout={"maxSurge": 0, "maxUnavailable": 1})
     fleet.add_node("other", A100, labels={"pool": "other"})
