@@ -76,11 +76,11 @@ class VictimSelector:
         pods = tuple(pod for victim in victims for pod in _list_victim_pods(request, victim))
         if pods and (request.namespace in self._unsettled or self._fits_soon(attempt)):
             return None
+        self._nominate(request, victims)  # first, because a displaced replica no longer has devices
         for victim in victims:
             if isinstance(victim, Holder) and not victim.list_live_pods():
                 self._displace(victim, request)
         if pods:
-            self._nominate(request, victims)
             self._unsettled.add(request.namespace)
             # Lower ranks must not take the part of the nominated devices that is free already.
             self._snapshot.free.claim(device for device in placed.devices if device.kind is DeviceKind.GPU)
