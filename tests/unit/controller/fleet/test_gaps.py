@@ -92,6 +92,22 @@ def test_scale_down_with_a_bad_image_leaves_a_replica(fleet):
     assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "RolledBack"
 
 
+def test_surge_is_tried_again_after_a_quota_error(fleet):
+    def reject(pod):
+        raise KubeError("exceeded quota: pods", 403)
+
+    start_model(fleet, count=2, rollout={"maxUnavailable": 0})
+    admit, fleet.api.admit_pod = fleet.api.admit_pod, reject
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(20)
+    assert fleet.get_condition("model", "Progressing")["reason"] == "UpgradeBlocked"
+
+    fleet.api.admit_pod = admit
+    fleet.run(160)
+
+    assert fleet.get_status("model")["rollout"]["phase"] == "Complete"
+
+
 def test_drain_that_is_called_off_stops_no_replica_with_recreate(fleet):
     start_model(fleet, rollout={"strategy": "Recreate"})
     fleet.add_node("other", A100)

@@ -89,6 +89,18 @@ def test_surplus_is_taken_on_the_device_that_the_ensemble_needs(fleet):
     assert fleet.list_serving_nodes("large") == ["a100"] and fleet.list_serving_nodes("busy") == ["l4"] * 3
 
 
+def test_preemptor_takes_victims_with_and_without_pods(fleet):
+    fleet.add_node("node", A100, 2)
+    fleet.add_ensemble("low", replicas=2)
+    fleet.run(30)
+    fleet.api.terminate(fleet.list_pods("low")[0])
+
+    fleet.add_ensemble("urgent", LARGE, Model("second", LARGE.memory_mib), preemption="LowerPriority", **HIGH)
+    fleet.run(50)
+
+    assert count_replicas(fleet, "low", "urgent") == [0, 1]
+
+
 def test_two_ensembles_reclaim_no_more_than_the_surplus(fleet):
     fill_fleet(fleet, **AUTOSCALED | {"autoscaling": {"minReplicas": 2, "maxDevices": 8}})
 
