@@ -35,7 +35,7 @@ class _Timeout(BaseException):
 
 
 class Prober:
-    """Makes calls whose failure is no error, each with a time limit."""
+    """Makes calls whose failure is not an error, each with a time limit."""
 
     def __init__(self) -> None:
         self.slowest_seconds = 0.0

@@ -145,7 +145,7 @@ class EnsembleSyncer:
             self._context.trigger()
 
     def _record_node_faults(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
-        """Record the nodes of failed and overdue pods, and drop the faults of revisions that were given up."""
+        """Record the nodes of failed and overdue pods, and drop the faults of failed or superseded revisions."""
         faults = self._memory.faults
         pods = snapshot.existing.pods
         now = time.monotonic()
@@ -163,7 +163,7 @@ class EnsembleSyncer:
             self._context.trigger()
 
     def _drop_outdated_faults(self, snapshot: EnsembleSnapshot) -> bool:
-        """Drop the faults that a spec which was given up may have caused, and return whether there were any."""
+        """Drop the faults that a failed or superseded spec may have caused, and return whether there were any."""
         record = snapshot.record
         state = self._memory.ensembles[record.uid]
         was_edited = state.generation not in (0, record.generation)

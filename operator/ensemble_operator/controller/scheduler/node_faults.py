@@ -146,7 +146,7 @@ class NodeFaults:
         return key in suspect.keys and entry is not None and entry.fault.is_rejection == suspect.symptom.is_rejection
 
     def _drop_entry(self, key: FaultKey, pod_revisions: Container[str] | None = None) -> None:
-        """Drop an entry. Other pods that fail on its node record it again, unless their revision was given up."""
+        """Drop an entry. Other pods that fail on its node record it again, if they are of `pod_revisions`."""
         self._entries.pop(key, None)
         for suspect in self._suspects.values():
             is_current = pod_revisions is None or suspect.pod.revision in pod_revisions or suspect.pod.is_profiler

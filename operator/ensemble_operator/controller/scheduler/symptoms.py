@@ -29,7 +29,7 @@ _ADMISSION_REASONS = frozenset({"UnexpectedAdmissionError", "TopologyAffinityErr
 
 @dataclass(frozen=True, slots=True)
 class Symptom:
-    """What is wrong with a pod. See `NodeFault` for the fields that it has too."""
+    """A pod's failure, and the wait before it counts. See `NodeFault` for the fields that it has too."""
 
     nodes: frozenset[str]
     reason: FaultReason | None

@@ -15,7 +15,7 @@ from ensemblectl.saving.torch_modules import HALF_DTYPES, unwrap_module
 
 
 class _Convention(NamedTuple):
-    """How a notebook may pass floats to a module."""
+    """A convention by which a notebook passes floats to a module."""
 
     dtype: Any = None
     """None leaves them as the copy gets them."""

@@ -1,4 +1,4 @@
-"""Moves one replica out of the way of a waiting pod, if that makes nobody worse off.
+"""Moves one replica out of the way of a waiting pod, if that harms no ensemble.
 
 It moves to slower devices only for an ensemble that is down, and only if its own objective holds there.
 
