@@ -126,9 +126,10 @@ def test_pod_leaves_a_node_that_cannot_start_its_container(space: Space, kwok: K
 def test_missed_deadline_costs_the_next_rollout_no_surge(space: Space, kwok: Kwok) -> None:
     space.profiles("a", device_type=T4)
     settings = {"placement": ON_T4, "rollout": {"progressTimeoutSeconds": 3}}
-    space.apply("digits", {"a": 1.0}, replicas=2, **settings)
+    space.apply("digits", {"a": 1.0}, replicas=2, placement=ON_T4)  # a slow start must not miss the short deadline
     space.wait("digits", "UpToDate")
-    kept, failing = space.pods("digits")
+    kept, failing = sorted(space.pods("digits"), key=lambda pod: pod["metadata"]["labels"]["ensembles.dev/copy"])
+    space.apply("digits", {"a": 1.0}, replicas=2, **settings)
     kwok.crash(failing, 1)
     wait_for(lambda: failing["metadata"]["uid"] not in space.list_pod_uids("digits"), "the end of its deadline")
     space.apply("digits", {"a": 1.0}, **settings)

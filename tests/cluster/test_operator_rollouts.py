@@ -90,7 +90,7 @@ def test_failed_rollout_is_rolled_back_while_old_pods_serve(space: Space, operat
 
 
 def test_deleting_failed_revision_retries_rollout(space: Space, operator: Operator) -> None:
-    space.apply("digits", **ONE, rollout=BRIEF)
+    space.apply("digits", **ONE)
     settle(space, "digits")
     space.apply("digits", **ONE, rollout=BRIEF, placement=WRONG)
     rolled_back(space, "digits")
@@ -179,15 +179,23 @@ def test_on_delete_recreates_lost_replica_at_old_revision(space: Space, operator
 
 
 def test_first_revision_is_retried_without_rollback(space: Space, operator: Operator) -> None:
+    def list_nodes() -> list[str | None]:
+        return [pod["spec"].get("nodeName") for pod in space.pods("digits")]
+
+    space.apply("digits", **ONE, placement=WRONG)
+    wait_for(lambda: reason(space, "digits", "Degraded") == "ImagePullBackOff", "the first pod's failure")
+    (other_node,) = {"roll-a", "roll-b"}.difference(list_nodes())
+
     space.apply("digits", **ONE, rollout=BRIEF, placement=WRONG)
+    wait_for(lambda: list_nodes() == [other_node], "a retry on the other node", 60)
     wait_for(lambda: reason(space, "digits", "Progressing") == "ProgressDeadlineExceeded", "time is over", 60)
 
     wait_for(lambda: space.condition("digits", "Degraded")[:2] == ("True", "ImagePullBackOff"), "the pod's failure")
     (pod,) = uids(space, "digits")
     operator.idle()
-    assert list(uids(space, "digits")) == [pod], "the kubelet tries on"
+    assert list(uids(space, "digits")) == [pod], "no node is left to try, so the kubelet retries"
     assert not any("ensembles.dev/failure" in e["metadata"].get("annotations", {}) for e in history(space, "digits"))
-    space.apply("digits", **ONE, rollout=BRIEF)
+    space.apply("digits", **ONE)
     settle(space, "digits")
 
 
