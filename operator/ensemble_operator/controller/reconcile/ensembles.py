@@ -113,6 +113,8 @@ class EnsembleSyncer:
         state.rejected_pods = _find_rejected_pods(changes, result, state.rejected_pods, self._context.now())
         if _is_surge_rejected(snapshot, changes, result):
             self._record_rejected_surge(record)
+        elif _is_freeing_surge(snapshot, changes):
+            self._memory.rejected_surges.reset((record.uid, record.generation))
         for notice in snapshot.decision.placement.notices:
             await self.reporter.emit(record, Event("Normal", notice.reason, notice.message))
 
@@ -235,6 +237,19 @@ def _is_surge_rejected(snapshot: EnsembleSnapshot, changes: Changes, result: App
         return False
     exceeds_quota = error.status == FORBIDDEN and _QUOTA_ERROR in str(error)
     return exceeds_quota or (changes.evacuating and not error.is_transient)
+
+
+def _is_freeing_surge(snapshot: EnsembleSnapshot, changes: Changes) -> bool:
+    """Return whether an outdated pod goes while its replica keeps serving, which frees the quota for a surge."""
+    removed = {removal.pod.name for removal in changes.remove}
+    desired = snapshot.decision.rollout.pod_revision
+    replicas = {removal.pod.replica for removal in changes.remove if removal.pod.revision != desired}
+    for name, pod in snapshot.existing.pods.items():
+        if pod.replica not in replicas or name in removed:
+            continue
+        if pod.is_head and pod.is_available:
+            return True
+    return False
 
 
 def _log_fields(snapshot: EnsembleSnapshot) -> dict[str, str]:

@@ -213,9 +213,10 @@ class _StepBuilder:
             self._superseded += old
             return
 
-        # 2. An obsolete pending pod would cause a needless scale-up.
+        # 2. An obsolete pending pod would cause a needless scale-up, and an abandoned one would hold devices.
         if self._strategy is not Strategy.ON_DELETE:
             old = self._remove_unscheduled(old)
+            old = self._remove_abandoned(old)
 
         # 3. OnDelete waits for the user, unless the replica only has to leave its node or device.
         move = _find_move(pod_set, old)
@@ -235,6 +236,15 @@ class _StepBuilder:
         """Delete the old pods that have no node yet, and return the others."""
         self._remove((pod for pod in old if not pod.placed), "it is unscheduled and obsolete")
         return [pod for pod in old if pod.placed]
+
+    def _remove_abandoned(self, old: list[RunningPod]) -> list[RunningPod]:
+        """Delete the pods of earlier attempts to replace a replica that still serves, and return the others."""
+        serving_sets = {(pod.revision, pod.plan) for pod in old if _is_serving([pod])}
+        if not serving_sets:
+            return old
+        kept = [pod for pod in old if (pod.revision, pod.plan) in serving_sets]
+        self._remove((pod for pod in old if pod not in kept), "it is unready and obsolete")
+        return kept
 
     def _list_pods_to_stop(
         self, old: list[RunningPod], blocking: list[RunningPod], move: _Move | None

@@ -138,3 +138,32 @@ def test_only_replica_without_a_spare_device_is_still_replaced(fleet):
     fleet.run(40)
 
     assert fleet.get_status("model")["rollout"]["phase"] == "Complete"
+
+
+def test_superseded_attempts_hold_no_devices(fleet):
+    start_model(fleet, count=4)
+    counts = count_endpoints(fleet)
+
+    for attempt in range(3):
+        fleet.roll_out("model", f"{MISTYPED_IMAGE}:{attempt}")
+        fleet.run(20)
+
+    assert min(counts) == 1 and len(fleet.list_pods("model")) == 2
+
+
+def test_quota_that_a_superseded_revision_frees_is_used_for_the_surge(fleet):
+    def admit_two(pod):
+        if len(fleet.api.list_objects("Pod")) >= 2:
+            raise KubeError("exceeded quota: pods", 403)
+
+    start_model(fleet, count=3)
+    counts = count_endpoints(fleet)
+    fleet.api.admit_pod = admit_two
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(15)
+    assert len(fleet.list_ready_heads("model")) == 2
+
+    fleet.roll_out("model", "runtime:3")
+    fleet.run(60)
+
+    assert min(counts) == 1 and fleet.get_status("model")["rollout"]["phase"] == "Complete"

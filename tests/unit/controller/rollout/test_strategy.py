@@ -170,7 +170,8 @@ def test_second_edit_deletes_only_the_pending_revision():
     assert removed(now) == list(second.pods) and not now.create
     assert next_rollout_step([third], pods(old), ROLLING).create == third.pods
     apart = wanted(plan="c", revision="s", devices=("g2",))
-    assert not removed(next_rollout_step([apart], pods(old) + pods(second, ready=False), ROLLING))
+    beside = next_rollout_step([apart], pods(old) + pods(second, ready=False), ROLLING)
+    assert removed(beside) == list(second.pods) and beside.create == apart.pods
     unplaced = next_rollout_step([apart], pods(old) + pods(second, ready=False, placed=False), ROLLING)
     assert removed(unplaced) == list(second.pods) and unplaced.create == apart.pods
 
