@@ -115,10 +115,15 @@ class Invariants:
             return False
         faults = facts.get_faults(name)
         had_outage = self._fleet.api.seconds - self._outage_at < _PULL_BACKOFF_SECONDS
-        is_down_for_unknown_cause = not self._fleet.list_ready_heads(name) and not facts.list_avoided_nodes(name)
+        is_down_for_unknown_cause = not self._fleet.list_ready_heads(name) and not self._is_node_to_blame(name)
         if had_outage or is_down_for_unknown_cause or len(faults) >= NODES_TO_BLAME:
             return False
         return facts.has_idle_devices(name, skipped={*faults, *self._list_slower_nodes(name)}, needs_profile=True)
+
+    def _is_node_to_blame(self, name: str) -> bool:
+        """Return whether an ensemble's desired revision is planned on a node that its status names."""
+        planned = {node for node, _ in list_planned_slots(self._facts.decisions[name])}
+        return bool(planned & self._facts.list_avoided_nodes(name))
 
     def _list_slower_nodes(self, name: str) -> list[str]:
         """Return the nodes that a surplus replica declines, because it would lower the capacity there."""

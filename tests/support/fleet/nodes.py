@@ -144,6 +144,21 @@ class Nodes:
                 return
         unschedulable = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
         self._api.update(pod, {"status": {"phase": "Pending", "conditions": [unschedulable]}})
+        if "priorityClassName" in pod["spec"]:
+            self._preempt_other_workloads(pod)
+
+    def _preempt_other_workloads(self, pod: Body) -> None:
+        """Remove the pods of other workloads, which have no priority, if that frees the GPUs for a pod."""
+        for machine in self.machines.values():
+            if machine.is_cordoned or not _selects(pod, machine):
+                continue
+            missing = count_gpus(pod) - len(self.list_free_gpus(machine))
+            others = self._api.list_objects("Pod", "batch")
+            victims = [other for other in others if other["spec"].get("nodeName") == machine.name]
+            if 0 < missing <= len(victims):
+                for victim in victims[:missing]:
+                    self.remove_pod(victim)
+                return
 
     def _list_containers(self, machine: Machine) -> list[Container]:
         return [container for container in self.containers.values() if container.machine is machine]

@@ -15,6 +15,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from threadpoolctl import threadpool_limits
+
 from ensemble_operator.manifests import labels
 from support.fleet.cluster import Fleet, simulate_fleet
 from support.fleet.hardware import A100, GPU_TYPES, L4, LARGE, SMALL, T4, Failure, Machine, Model
@@ -300,6 +302,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="stop after this time")
     parser.add_argument("--verbose", action="store_true", help="print the steps and the operator's log")
     options = parser.parse_args()
+    threadpool_limits(1)  # as in the operator; on a busy machine, BLAS threads make planning many times slower
     if options.verbose:
         logging.basicConfig(level=logging.INFO, stream=sys.stdout)
 
