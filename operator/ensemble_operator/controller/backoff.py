@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -23,8 +24,13 @@ class Failure:
 class Backoff(Generic[K]):
     """Per-key exponential backoff. Callers pass the time, in seconds of a monotonic clock."""
 
-    def __init__(self, initial: float = 1.0, maximum: float = 300.0) -> None:
-        """Start with a delay of `initial` seconds and double it up to `maximum`."""
+    def __init__(self, initial: float = 1.0, maximum: float = 300.0, jitter: float = 0.0) -> None:
+        """Start with a delay of `initial` seconds and double it up to `maximum`.
+
+        Args:
+            jitter: The largest share by which a delay after the first is shortened. The key decides by how much.
+        """
+        self._jitter = jitter
         self._initial, self._maximum = initial, maximum
         self._failures: dict[K, Failure] = {}
         self._handled_until = -math.inf
@@ -33,6 +39,8 @@ class Backoff(Generic[K]):
         """Record a failure and start the next, longer delay."""
         count = self._failures[key].count + 1 if key in self._failures else 1
         delay = min(self._maximum, self._initial * 2.0 ** min(count - 1, 30))
+        if self._jitter and count > 1:
+            delay *= 1 - random.Random(f"{key}/{count}").uniform(0, self._jitter)
         self._failures[key] = Failure(message, count, now + delay)
 
     def reset(self, key: K) -> None:

@@ -202,6 +202,8 @@ class MissingProfile:
     """For transforms, whether only tainted GPU nodes can run the profiling pod."""
     is_essential: bool = False
     """Whether the member has no profile on any other available device type either."""
+    must_leave: bool = False
+    """Whether its pod is stuck, and is to be deleted so that the next one can preempt."""
 
     @property
     def device_type(self) -> str:

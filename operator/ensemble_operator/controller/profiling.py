@@ -46,6 +46,8 @@ from ensemble_operator.profiles.table import (
 logger = logging.getLogger(__name__)
 
 _INITIAL_BACKOFF, _MAX_BACKOFF = 30.0, 3600.0
+_BACKOFF_JITTER = 0.5
+"""Without jitter, two ensembles can retry in step, and the same one gets the only healthy device every time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +118,7 @@ class ProfilingManager:
     """Runs the profiling pods. Its only state is the backoff after failures."""
 
     def __init__(self) -> None:
-        self.backoff = Backoff[ObjectKey](_INITIAL_BACKOFF, _MAX_BACKOFF)
+        self.backoff = Backoff[ObjectKey](_INITIAL_BACKOFF, _MAX_BACKOFF, jitter=_BACKOFF_JITTER)
         """For pods that failed or could not be created."""
         self.write_backoff = Backoff[ObjectKey]()
         """For pods whose result could not be stored, or that could not be deleted."""
@@ -279,12 +281,13 @@ class ProfilingManager:
 
 def _list_moved_pods(waiting: Iterable[ProfilingRequest]) -> set[ObjectKey]:
     """Return the pods that exist, and for which the scheduler has found other devices."""
-    return {
-        (request.record.namespace, missing.pod)
-        for request in waiting
-        for missing in request.profiling.missing
-        if missing.measuring and missing.device is not None
-    }
+    moved = set()
+    for request in waiting:
+        for missing in request.profiling.missing:
+            has_other_devices = missing.measuring and missing.device is not None
+            if has_other_devices or missing.must_leave:
+                moved.add((request.record.namespace, missing.pod))
+    return moved
 
 
 def _has_started(pod: ManagedPod) -> bool:

@@ -36,9 +36,13 @@ def find_avoided_nodes(
     return _expand_pools(avoided, nodes)
 
 
+def _is_pool(name: str) -> bool:
+    return name.endswith("/*")
+
+
 def _expand_pools(avoided: frozenset[str], nodes: Iterable[Node]) -> frozenset[str]:
     """Add the planned nodes of every pool that failed to scale up."""
-    if not any(name.endswith("/*") for name in avoided):
+    if not any(map(_is_pool, avoided)):
         return avoided
     pools = {node.name: node.pool for node in nodes if node.pool is not None}
     return avoided | {name for name, pool in pools.items() if make_pool_wildcard(pool) in avoided}
@@ -53,9 +57,14 @@ def find_suspect_nodes(cluster: ClusterIndex) -> frozenset[str]:
     return frozenset(suspects)
 
 
-def find_broken_nodes(faults: Mapping[str, NodeFault]) -> frozenset[str]:
-    """Return the nodes that are the likely cause why an ensemble's pods do not become ready."""
-    return frozenset(node for node, fault in faults.items() if fault.reason not in (None, FaultReason.SLOW_REPLICA))
+def find_broken_nodes(faults: Mapping[str, NodeFault], nodes: Iterable[Node]) -> frozenset[str]:
+    """Return the nodes that are the likely cause why an ensemble's pods do not start, also those of a failed pool."""
+    broken = set()
+    for name, fault in faults.items():
+        is_cause = fault.reason not in (None, FaultReason.SLOW_REPLICA)
+        if is_cause or _is_pool(name):
+            broken.add(name)
+    return _expand_pools(frozenset(broken), nodes)
 
 
 def find_stuck_replicas(

@@ -602,7 +602,10 @@ class _SchedulingCycle:
         )
         faults = self._cluster.node_faults.get(record.uid, {})
         avoid = self._find_avoided_nodes(record.uid)
+        broken_nodes = find_broken_nodes(faults, self._inventory.nodes)
+        # A move to a node that has since begun to drain has failed too.
         stuck = find_stuck_replicas(holding.replicas, pods, avoid, faults)
+        stuck |= find_stuck_replicas(holding.replicas, pods, self._draining, faults)
         holding = cancel_failed_moves(holding, pods, stuck, avoid, self._draining, (pod_revision, spec_revision))
         held = self._drop_unusable(record.namespace, holding.replicas)
         recovered = {} if is_granted else held  # the cache already covers granted replicas
@@ -623,7 +626,8 @@ class _SchedulingCycle:
             accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
             stuck=find_stuck_replicas(held, pods, avoid, faults),
-            broken=find_stuck_replicas(held, pods, find_broken_nodes(faults), faults),
+            broken_nodes=broken_nodes,
+            broken=find_stuck_replicas(held, pods, broken_nodes, faults),
             warm_nodes=memory.update_warm_nodes(pods, self._cluster.spec_revisions.get(record.uid, ())),
             slow=find_slow_replicas(held, pods, faults),
             injected=self._pods.injected[record.namespace],
@@ -726,13 +730,15 @@ class _SchedulingCycle:
         if isinstance(spec, InvalidSpec) or spec.devices.simulated:
             return None
         constraints = self._add_quota(record.namespace, self._build_constraints(key, spec))
+        faults = self._cluster.node_faults.get(record.uid, {})
         return ProfilingDemand(
             key="/".join(key),
             profiling=decision.profiling,
             rank=self._ranker.build_rank(record, spec, constraints, is_profiling=True),
             constraints=constraints,
             avoided_nodes=self._find_avoided_nodes(record.uid, is_profiling=True),
-            faults=self._cluster.node_faults.get(record.uid, {}),
+            broken_nodes=find_broken_nodes(faults, self._inventory.nodes),
+            faults=faults,
             vacated=self._cache.ensembles[record.uid].vacated - self._pods.stuck_slots,
             injected=self._pods.injected[record.namespace],
             pods=self._cluster.managed_pods.get(record.namespace, {}),

@@ -100,6 +100,8 @@ class Demand:
     """See `DeviceRequest.avoided_nodes`."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
+    broken_nodes: frozenset[str] = frozenset()
+    """See `DeviceRequest.broken_nodes`."""
     broken: frozenset[int] = frozenset()
     """See `Holdings.broken`."""
     warm_nodes: frozenset[str] = frozenset()
@@ -274,6 +276,7 @@ def build_request(
         host=host,
         moves=moves,
         avoided_nodes=demand.avoid,
+        broken_nodes=demand.broken_nodes,
         warm_nodes=demand.wake_nodes,
         vacated=demand.vacated,
         plan_only=spec.mode is Mode.PLAN_ONLY,

@@ -106,6 +106,9 @@ class NodeFaults:
         if suspect is None or not suspect.symptom.is_same_kind(symptom):
             suspect = _Suspect(pod, symptom, now)
             self._suspects[pod.uid] = suspect
+        has_new_cause = suspect.symptom.reason is None and symptom.reason is not None
+        if has_new_cause:  # such as a start error after a failed image pull
+            suspect.is_recorded = False
         suspect.symptom = symptom
         if suspect.is_recorded or now < suspect.due:
             return False

@@ -50,6 +50,7 @@ class ProfilingDemand:
     rank: Rank
     constraints: NodeConstraints
     avoided_nodes: frozenset[str]
+    broken_nodes: frozenset[str]
     faults: Mapping[str, NodeFault]
     """By node."""
     vacated: frozenset[Slot]
@@ -119,17 +120,31 @@ def _list_missing(demand: ProfilingDemand) -> Iterator[ProfilerRequest]:
     # One device is enough to measure all profiles in turn.
     has_pod = any(profile.measuring for profile in demand.profiling.missing)
     is_down = demand.is_waiting and not demand.has_serving_pods
-    is_first = not (has_pod or demand.is_plan_only)
+    is_first = not (_has_viable_pod(demand) or demand.is_plan_only)
     lacks_image = _lacks_image(demand)
     may_create = not (lacks_image and has_pod)
     for profile in filter(_needs_device, demand.profiling.missing):
         request = _build_request(demand, profile)
         pod = demand.pods.get(profile.pod)
+        may_displace = is_first and (profile.is_essential or is_down)
         if pod is None and may_create:
-            may_displace = is_first and (profile.is_essential or is_down)
             yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace, lacks_image=lacks_image)
         elif pod is not None and _is_stuck(pod, demand):
-            yield ProfilerRequest(profile.pod, _refund_quota(request, pod), urgency, is_move=True)
+            request = _refund_quota(request, pod)
+            yield ProfilerRequest(profile.pod, request, urgency, may_displace=may_displace, is_move=True)
+
+
+def _has_viable_pod(demand: ProfilingDemand) -> bool:
+    """Return whether an ensemble has a profiling pod, other than one that is stuck on a broken node."""
+    for profile in demand.profiling.missing:
+        if not profile.measuring:
+            continue
+        pod = demand.pods.get(profile.pod)
+        if pod is None or not _is_stuck(pod, demand):
+            return True
+        if demand.broken_nodes.isdisjoint(device.node for device in pod.devices):
+            return True
+    return False
 
 
 def _needs_device(profile: MissingProfile) -> bool:
@@ -177,6 +192,7 @@ def _build_request(demand: ProfilingDemand, profile: MissingProfile) -> DeviceRe
         rank=replace(demand.rank, pod_priority=demand.rank.pod_priority if has_gpu else None),
         host=host,
         avoided_nodes=demand.avoided_nodes,
+        broken_nodes=demand.broken_nodes,
         vacated=demand.vacated,
         plan_only=demand.is_plan_only,
     )
@@ -197,12 +213,20 @@ def _build_problem(types: tuple[str, ...]) -> Problem:
 def apply_profiler_grants(decision: Decision, demand: ProfilingDemand, allocation: Allocation) -> Decision:
     """Return the decision with the devices of its profiling pods, and with the preemption that one of them awaits."""
     grant = allocation.grants.get(demand.key) or Grant({})
+    nomination = grant.profiler_nomination
+    stuck_pod = None
+    if nomination is not None and nomination.profiling_pod in demand.pods:
+        # The dry run of a preemption needs the pod's name, so the stuck pod goes first.
+        stuck_pod = nomination.profiling_pod
+        nomination = None
 
     def assign(profile: MissingProfile) -> MissingProfile:
         if profile.is_transform:
             return replace(profile, needs_gpu_node=needs_gpu_node(allocation.left, demand.constraints))
         if profile.pod in grant.shared_profilers:
             return replace(profile, measuring=True)
+        if profile.pod == stuck_pod:
+            return replace(profile, must_leave=True)
         devices = grant.profilers.get(profile.pod)
         return profile if devices is None else profile.with_devices(devices)
 
@@ -212,5 +236,5 @@ def apply_profiler_grants(decision: Decision, demand: ProfilingDemand, allocatio
         background=tuple(map(assign, decision.profiling.background)),
         quota_note=describe_exhausted_quota(demand.constraints),
     )
-    shortage = replace(decision.shortage, nomination=decision.shortage.nomination or grant.profiler_nomination)
+    shortage = replace(decision.shortage, nomination=decision.shortage.nomination or nomination)
     return replace(decision, profiling=profiling, shortage=shortage)

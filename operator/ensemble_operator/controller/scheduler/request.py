@@ -245,6 +245,8 @@ class DeviceRequest:
     moves: MovePolicy = field(default_factory=MovePolicy)
     avoided_nodes: frozenset[str] = frozenset()
     """Nodes that rejected one of its pods despite free capacity, or on which one did not work. They are tried last."""
+    broken_nodes: frozenset[str] = frozenset()
+    """Those of them that are the likely cause why a pod did not start. They are tried after the others."""
     warm_nodes: frozenset[str] = frozenset()
     """While it has no ready pod, the nodes on which it last served. They have its image, and may cache its models."""
     vacated: frozenset[Slot] = frozenset()
@@ -271,6 +273,14 @@ class DeviceRequest:
     def preempting_constraints(self) -> NodeConstraints:
         """Its constraints, with the GPUs of lower-priority occupants counted as free."""
         return replace(self.constraints, priority=self.rank.pod_priority)
+
+    def list_fallbacks(self, last_avoided: frozenset[str] = frozenset()) -> list[DeviceRequest]:
+        """Return the requests to try in turn if this one does not fit. The last avoids only `last_avoided`."""
+        fallbacks = []
+        for avoided in dict.fromkeys((self.broken_nodes | last_avoided, last_avoided)):
+            if avoided != self.avoided_nodes:
+                fallbacks.append(replace(self, avoided_nodes=avoided))
+        return fallbacks
 
     def with_max_devices(self, max_devices: int) -> DeviceRequest:
         """Return the request with another limit of devices per replica."""

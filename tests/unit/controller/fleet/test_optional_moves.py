@@ -72,3 +72,30 @@ def test_no_replica_moves_onto_the_gpu_that_a_slow_one_has_left(fleet):
     fleet.run(3600, round_seconds=200)
 
     assert fleet.list_serving_nodes("healthy") == ["t4"] and fleet.dropped["healthy"] == 0
+
+
+def test_move_is_cancelled_if_its_target_begins_to_drain(fleet):
+    fleet.add_node("home", T4)
+    fleet.add_ensemble("model")
+    fleet.run(30)
+    fleet.add_node("other", T4)
+    fleet.add_node("faster", A100)
+    fleet.run(5)
+    assert len(fleet.list_pods("model")) == 2
+
+    fleet.cordon("faster")
+    fleet.run(60)
+
+    assert fleet.list_serving_nodes("model") == ["home"] and len(fleet.api.created_pods) == 2
+
+
+def test_no_further_move_begins_while_a_pod_cannot_pull(fleet):
+    fleet.add_node("home", T4)
+    fleet.nodes.is_registry_down = True
+    fleet.add_ensemble("model")
+    fleet.run(30)
+
+    fleet.add_node("faster", A100)
+    fleet.run(30)
+
+    assert len(fleet.list_pods("model")) == 1

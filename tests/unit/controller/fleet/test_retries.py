@@ -207,3 +207,20 @@ def test_revision_that_serves_its_minimum_is_not_rolled_back_for_a_surplus(fleet
 
     assert fleet.get_status("model")["rollout"]["phase"] == "Complete"
     assert fleet.list_serving_nodes("model") == ["good", "good"] and len(fleet.list_pods("model")) == 3
+
+
+@pytest.mark.parametrize("failure", [Failure.CREATE, Failure.CRASH])
+def test_replica_leaves_a_bad_node_for_one_that_only_had_a_registry_outage(fleet, failure):
+    fleet.add_node("good", A100)
+    fleet.add_ensemble("model", **ROLLOUT)
+    fleet.run(30)
+    fleet.add_node("bad", A100, is_broken=True, failure=failure)
+    fleet.nodes.is_registry_down = True
+    fleet.api.terminate(fleet.list_pods("model")[0])
+    fleet.run(120, round_seconds=10)
+    assert [pod["spec"]["nodeName"] for pod in fleet.list_pods("model")] == ["bad"]
+
+    fleet.nodes.is_registry_down = False
+    fleet.run(200, round_seconds=10)
+
+    assert fleet.list_serving_nodes("model") == ["good"]

@@ -13,7 +13,7 @@ from support.releases import ROOT, extract_release
 from support.seeds import read_seed
 
 FIRST_SEED = read_seed() or 0
-SEEDS_THAT_FOUND_FAULTS = (6, 130, 176, 241, 6100097)
+SEEDS_THAT_FOUND_FAULTS = (6, 130, 176, 241, 6100097, 6200417)
 SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 20), *SEEDS_THAT_FOUND_FAULTS})
 RELEASE_WITH_FINDINGS = "5f9acb54"
 RELEASE_THAT_DID_HARM = "f7ceee30"

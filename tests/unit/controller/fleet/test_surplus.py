@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.fleet.hardware import A100, L4, LARGE, T4, Model
+from support.fleet.hardware import A100, L4, LARGE, T4, Failure, Model
 from support.fleet.nodes import CRASHING_IMAGE, MISTYPED_IMAGE
 from support.sample_objects import pool
 
@@ -230,3 +230,20 @@ def test_replicas_that_cannot_pull_do_not_hold_the_fleet(fleet):
     fleet.run(40)
 
     assert fleet.list_endpoints("other")
+
+
+@pytest.mark.parametrize("models", [FOLDS[:1], FOLDS[:2]], ids=["one member", "two members"])
+@pytest.mark.parametrize("failure", [Failure.CUDA, Failure.CREATE, None], ids=["exit", "no start", "sold-out pool"])
+def test_first_profiling_pod_reclaims_a_surplus_if_the_free_devices_do_not_work(fleet, failure, models):
+    fill_fleet(fleet, **AUTOSCALED | {"autoscaling": {"maxDevices": 3}})
+    if failure is None:
+        fleet.set_pools(pool("sold-out", A100.name))
+    else:
+        fleet.add_node("bad", A100, is_broken=True, failure=failure)
+    replicas = []
+    fleet.after_round = lambda: replicas.extend(count_replicas(fleet, "busy"))
+
+    fleet.add_ensemble("new", *models, profiled=(), **ONE_GPU)
+    fleet.run(300, round_seconds=10)
+
+    assert count_replicas(fleet, "busy", "new") == [2, 1] and min(replicas) == 2

@@ -78,7 +78,8 @@ class Mover:
         """Return a placement on any free devices. An avoided node is the last choice, but better than a gap."""
         avoided = state.request.avoided_nodes
         failed_pools = self.snapshot.list_planned_nodes(avoided)
-        for skipped in dict.fromkeys((avoided | self.suspect_nodes, avoided, failed_pools)):
+        choices = (avoided | self.suspect_nodes, avoided, state.request.broken_nodes | failed_pools, failed_pools)
+        for skipped in dict.fromkeys(choices):
             placed = self._place_successor(state, index, skipped)
             if placed is not None:
                 return placed
@@ -120,6 +121,8 @@ class Mover:
         request = state.request
         snapshot = self.snapshot
         if not request.moves.replans or request.holdings.starting:
+            return
+        if request.holdings.without_image:  # a successor would probably only hold another device
             return
         for index in sorted(state.kept & request.holdings.up_to_date):
             placed = state.placed[index]

@@ -33,15 +33,37 @@ class ProfilerPlacer:
         If none finds a device, one of them may preempt.
         """
         blocking = state.list_profilers(Urgency.BLOCKING)
+        if state.profiler_nomination is not None and any(profiler.request.broken_nodes for profiler in blocking):
+            return  # a pod on a broken node would count as its first, and it would lose the victim's devices
+        if self._preempt_instead_of_broken_nodes(state, blocking):
+            return
         for profiler in blocking:
             if profiler.pod not in state.profiler_devices and self._place(state, profiler) and tier is Tier.FIRST:
                 return
-        is_preempting = state.nomination is not None or state.profiler_nomination is not None
-        if state.profiler_devices or state.shared_profilers or is_preempting:
+        if _has_prospect(state):
             return
         for profiler in blocking:
             if profiler.may_displace and self._preempt(state, profiler):
                 return
+
+    def _preempt_instead_of_broken_nodes(self, state: EnsembleState, blocking: list[ProfilerRequest]) -> bool:
+        """Look for victims if only broken nodes are free for a first pod. Return whether better devices are coming."""
+        if _has_prospect(state):
+            return False
+        candidates = []
+        for profiler in blocking:
+            request = profiler.request
+            if not (request.broken_nodes and request.rank.reclaims):
+                return False
+            elsewhere = replace(profiler, is_move=True)
+            if find_profiler_placement(elsewhere, self._snapshot) is not None:
+                return False
+            if profiler.may_displace:
+                candidates.append(elsewhere)
+        for profiler in candidates:
+            if self._victims.fits_soon(partial(find_profiler_placement, profiler)) or self._preempt(state, profiler):
+                return True
+        return False
 
     def place_on_spare_devices(self, states: Iterable[EnsembleState]) -> None:
         """Place the pods that nothing waits for. Of those in the background, only one runs at a time."""
@@ -80,15 +102,23 @@ class ProfilerPlacer:
         state.profiler_devices[profiler.pod] = placed.devices
 
 
+def _has_prospect(state: EnsembleState) -> bool:
+    """Return whether an ensemble has got devices for a profiling pod, or awaits the victims of a preemption."""
+    is_preempting = state.nomination is not None or state.profiler_nomination is not None
+    return bool(state.profiler_devices or state.shared_profilers) or is_preempting
+
+
 def find_profiler_placement(profiler: ProfilerRequest, snapshot: Snapshot) -> ReplicaPlacement | None:
     """Return free devices for a pod. Only a blocking one may cause a scale-up or use an avoided node."""
     request = profiler.request
     if profiler.urgency is not Urgency.BLOCKING:
         return _place_anywhere(snapshot, request, scale_up=False) if _has_free_type(snapshot, request) else None
-    placed = _place_anywhere(snapshot, request, scale_up=True)
-    if placed is None and request.avoided_nodes and not profiler.is_move:
-        return _place_anywhere(snapshot, replace(request, avoided_nodes=frozenset()), scale_up=True)
-    return placed
+    fallbacks = [] if profiler.is_move else request.list_fallbacks()
+    for candidate in (request, *fallbacks):
+        placed = _place_anywhere(snapshot, candidate, scale_up=True)
+        if placed is not None:
+            return placed
+    return None
 
 
 def _has_free_type(snapshot: Snapshot, request: DeviceRequest) -> bool:

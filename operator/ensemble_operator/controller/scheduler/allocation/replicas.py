@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -34,9 +35,7 @@ class ReplicaPlacer:
         held = state.held.pop(index, _NOT_HELD)
         if index in request.holdings.rejected and self._leave_rejecting_node(state, index, held):
             return
-        awaits_failed_pool = index in request.holdings.rejected and any(device.awaits for device in held.devices)
-        cannot_start = awaits_failed_pool or index in request.holdings.broken
-        if cannot_start and self._preempt_for_stuck_replica(state, index, held):
+        if index in request.holdings.broken and self._preempt_for_stuck_replica(state, index, held):
             return
         if held.devices and self._keep(state, index, held):
             return
@@ -96,8 +95,11 @@ class ReplicaPlacer:
         if index in request.holdings.starting:
             candidates = [request, replace(request, avoided_nodes=frozenset())]
         else:
-            # Its pod runs, so another avoided node would be no better. If it fails, it stops before the next starts.
-            candidates = [refund_pod_quota(request, held.devices)]
+            request = refund_pod_quota(request, held.devices)  # a failed pod stops before the next one starts
+            candidates = [request]
+        # An avoided node is no better than another, unless only one of them is the likely cause of its fault.
+        if index in request.holdings.broken:
+            candidates.insert(1, replace(request, avoided_nodes=request.broken_nodes))
         for candidate in candidates:
             try:
                 placed = place_for_gain(trial, state, index, candidate, held.running)
@@ -137,15 +139,13 @@ class ReplicaPlacer:
         """Return a placement on free devices, which are on an avoided node only if no others fit."""
         request = restrict_to_gpus(state.request, index)
         solve = warm_started(request.holdings.replaced.get(index), self._snapshot.solve)
-        try:
-            return place_for_gain(self._snapshot, state, index, request, held.running, solve)
-        except EnsembleError:
-            if not request.avoided_nodes:
-                raise
         # A rollout does not wait again for a pool that has failed to scale up. It replaces the pods in place.
         is_surge = index in request.holdings.replaced
         failed_pools = self._snapshot.list_planned_nodes(request.avoided_nodes) if is_surge else frozenset()
-        anywhere = replace(request, avoided_nodes=failed_pools)
+        *preferred, anywhere = [request, *request.list_fallbacks(failed_pools)]
+        for candidate in preferred:
+            with suppress(EnsembleError):
+                return place_for_gain(self._snapshot, state, index, candidate, held.running, solve)
         return place_for_gain(self._snapshot, state, index, anywhere, held.running, solve)
 
     def _preempt_or_wait(self, state: EnsembleState, index: int, held: Replica, error: EnsembleError) -> None:

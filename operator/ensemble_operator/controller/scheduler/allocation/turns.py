@@ -61,7 +61,9 @@ def _list_profiling_tiers(state: EnsembleState) -> tuple[Tier, ...]:
     if not state.profilers or not state.list_profilers(Urgency.BLOCKING):
         return ()
     is_running = any(replica.devices for replica in state.held.values())
-    if is_running or state.has_running_profiler or state.request.plan_only:
+    is_stuck = any(profiler.may_displace for profiler in state.profilers)
+    is_profiling = state.has_running_profiler and not is_stuck
+    if is_running or is_profiling or state.request.plan_only:
         return (Tier.GROWTH,)
     if any(profiler.lacks_image for profiler in state.profilers):  # it must not take back a reclaimed device
         return (Tier.MINIMUM,)

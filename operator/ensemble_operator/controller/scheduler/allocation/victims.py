@@ -74,7 +74,7 @@ class VictimSelector:
             return None
         placed, victims = selected
         pods = tuple(pod for victim in victims for pod in _list_victim_pods(request, victim))
-        if pods and (request.namespace in self._unsettled or self._fits_soon(attempt)):
+        if pods and (request.namespace in self._unsettled or self.fits_soon(attempt)):
             return None
         self._nominate(request, victims)  # first, because a displaced replica no longer has devices
         for victim in victims:
@@ -99,7 +99,7 @@ class VictimSelector:
             count + self._leaving_replicas[state] > state.count_serving_surplus() for state, count in reclaimed.items()
         )
 
-    def _fits_soon(self, attempt: Attempt) -> bool:
+    def fits_soon(self, attempt: Attempt) -> bool:
         """Return whether terminating pods free enough devices, so that no victim is needed."""
         return bool(self._leaving) and attempt(self._snapshot.without((), self._leaving)) is not None
 
