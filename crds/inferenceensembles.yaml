@@ -1332,8 +1332,8 @@ spec:
                         - channels <string>: The position of the channels. Default: from the shape. One of First, Last.
 
 
-                        Functions: Runs the file `functions` of `ensemblectl.save`. A replica serves only after it has reproduced
-                        `results`.
+                        Functions: Runs the file `functions` of `ensemblectl.save`. Only folders of release 0.6.0 have the
+                        file `results`.
 
                         - inputs <array>: The inputs of a record. Required.
 
@@ -1810,7 +1810,7 @@ spec:
                         required:
                         - agreement
               verification:
-                description: Sample rows with each member's outputs, which every replica must reproduce before it serves.
+                description: The stored inputs and outputs of each step, which every replica must reproduce before it serves.
                 type: object
                 x-kubernetes-validations:
                 - rule: '!self.uri.startsWith(''file://.'')'
@@ -1828,7 +1828,7 @@ spec:
                   fieldPath: .secretName
                 properties:
                   uri:
-                    description: The file that `ensemblectl verify --write` wrote, with any scheme that `model.uri` accepts.
+                    description: The file that `save` or `verify --write` wrote, with any scheme that `model.uri` accepts.
                     maxLength: 2048
                     pattern: ^[a-z][a-z0-9+.-]*://.+
                     type: string

@@ -202,7 +202,7 @@ class EnsembleSpec(Schema):
     )
     combination: Combination = Field(Combination(), description="How the members' predictions are combined.")
     verification: Verification | None = optional(
-        "Sample rows with each member's outputs, which every replica must reproduce before it serves."
+        "The stored inputs and outputs of each step, which every replica must reproduce before it serves."
     )
     explanation: Explanation | None = optional(
         "Enables the route `:explain`, which returns Shapley values of the result for the columns of a record."

@@ -20,17 +20,20 @@ from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, Workloa
 from ensemble_operator.manifests.profiling import DEADLINE_SECONDS, PINS_FILE, REQUEST_FILE
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, Resources
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.manifests.transforms import build_profile_request, get_transform_key
+from ensemble_operator.manifests.transforms import build_profile_request, get_transform_key, is_profiled_on_samples
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.transforms.spec import list_transform_files
 
 PROFILER_RESOURCES = Resources(500, PROCESSES_BYTES, 64 * MIB, gpus=(), exclusive=False, memory_limited=False)
 """The pod measures CPU time, so it needs no core of its own. Its memory need is what it finds out."""
+_FIRST_RELEASE_WITH_SAMPLES = 7
 
 
 def make_transform_pod_name(spec: EnsembleSpec) -> str:
     """Return the name of the profiling pod. Ensembles share it only if all that can make it fail is equal."""
-    terms = hash_json(dump_without_defaults(spec, include={"transforms", "inputs", "outputs", "placement"}), 8)
+    fields = {"transforms", "inputs", "outputs", "placement"}
+    if is_profiled_on_samples(spec):
+        fields.add("verification")
+    terms = hash_json(dump_without_defaults(spec, include=fields), 8)
     return make_profiling_name(get_transform_key(spec), terms)
 
 
@@ -41,11 +44,15 @@ def build_transform_profiling_objects(
     spec = ensemble.spec
     owner = Owner.of(ensemble, uid)
     name = make_transform_pod_name(spec)
-    sources = list_transform_files(spec.transforms).values()
+    files = model_volumes.list_transform_files_to_fetch(spec.transforms)
+    samples = None
+    if is_profiled_on_samples(spec) and settings.runtime_release >= _FIRST_RELEASE_WITH_SAMPLES:
+        files += model_volumes.list_samples_to_fetch(spec)
+        samples = model_volumes.resolve_verification_in_pod(spec.verification)
+    sources = [file.model for file in files]
     # Without a Secret, the container downloads the files itself.
     is_private = any(source.secret_name for source in sources)
-    files = model_volumes.list_transform_files_to_fetch(spec.transforms) if is_private else []
-    fetches = model_volumes.plan_fetch_steps(files, unpinned=True)
+    fetches = model_volumes.plan_fetch_steps(files if is_private else [], unpinned=True)
     options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
     any_cpu = [Device("", "", DeviceKind.CPU, "", 0)]
     workload = Workload(
@@ -67,6 +74,8 @@ def build_transform_profiling_objects(
     template.spec.update(restartPolicy="Never", activeDeadlineSeconds=DEADLINE_SECONDS)
 
     request = build_profile_request(spec, model_volumes.resolve_transforms_in_pod(spec.transforms))
+    if samples is not None:
+        request["verification"] = dump_without_defaults(samples)
     data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
     common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
     annotations = labels.annotate_devices([], [])

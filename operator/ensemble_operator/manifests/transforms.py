@@ -13,12 +13,14 @@ from ensemble_operator.planner import Plan, Problem, TransformStage
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
 from ensemble_runtime.config import Precision, Serving
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE
 from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
     count_transform_workers,
     derive_row_signature,
     derive_signatures,
+    find_results_key,
     format_file_key,
     get_memory_budget,
     is_batched,
@@ -66,6 +68,13 @@ def find_transform_profile(spec: EnsembleSpec, profiles: ProfileTable) -> Profil
 def format_transform_name(spec: EnsembleSpec) -> str:
     """Return the name under which plans and conditions list an ensemble's transforms."""
     return "+".join(transform.type for transform in spec.transforms or ())
+
+
+def is_profiled_on_samples(spec: EnsembleSpec) -> bool:
+    """Return whether the transforms need a record of `verification`, because saved functions have no example."""
+    if not spec.transforms or spec.verification is None:
+        return False
+    return spec.transforms[0].type == FunctionsOptions.type_name and find_results_key(spec.transforms) is None
 
 
 def build_profile_request(spec: EnsembleSpec, transforms: tuple[TransformSpec, ...] | None = None) -> dict[str, object]:

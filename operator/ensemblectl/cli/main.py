@@ -551,15 +551,18 @@ def verify(
     from ensemblectl.manifest_file import read_manifest
     from ensemblectl.verify.rows import RowSource
     from ensemblectl.verify.run import VerifyOptions
-    from ensemblectl.verify.saved import has_saved_results
+    from ensemblectl.verify.saved import read_saved_results
 
     is_url = "://" in address
     if data is None:
         needs_data = is_url or expected is not None or write or not Path(address).is_file()
-        if needs_data or not has_saved_results(read_manifest(Path(address)).ensemble.spec):
+        saved = None
+        if not needs_data:
+            _select_environment(Path(address), training_env)
+            saved = read_saved_results(read_manifest(Path(address)).ensemble.spec)
+        if saved is None:
             raise typer.BadParameter("is required, except to check the results that `save` stored", param_hint="--data")
-        _select_environment(Path(address), training_env)
-        show_saved_verification(Path(address), tolerance, output, verbose=verbose)
+        show_saved_verification(Path(address), saved, tolerance, output, strict=strict, verbose=verbose)
         return
     if is_url and expected is None:
         raise typer.BadParameter("is required with a URL, which gives no access to the models", param_hint="--expected")

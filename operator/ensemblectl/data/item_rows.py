@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest
+from ensemble_runtime.commands.item_split import ChainRequest, ItemBatch, SplitRequest
 from ensemble_runtime.commands.table import SPLIT
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.client.files import FileValue, holds_files, name_file, read_file, to_object_array
@@ -65,15 +65,22 @@ def write_items(
     with storage_errors("the temporary folder (TMPDIR)"):
         batches = tuple(_write_batches(items, accepts_files, folder))
     return SplitRequest(
+        **dict(describe_chain(spec)),
+        batches=batches,
+        rows_per_item=rows_per_item,
+        max_bytes=max_bytes,
+        folder=folder,
+    )
+
+
+def describe_chain(spec: EnsembleSpec) -> ChainRequest:
+    """Return what a runtime command needs in order to load an ensemble's transforms."""
+    return ChainRequest(
         transforms=spec.transforms or (),
         inputs=spec.inputs,
         outputs=spec.outputs,
         members=tuple(to_runtime_member(member, member.digest or _UNPINNED) for member in spec.members),
         combination=spec.combination,
-        batches=batches,
-        rows_per_item=rows_per_item,
-        max_bytes=max_bytes,
-        folder=folder,
     )
 
 

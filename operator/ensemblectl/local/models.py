@@ -28,6 +28,7 @@ from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
 from ensemble_runtime.config.outputs import find_warnings
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.profile_store import get_default_root, replace_file
@@ -73,6 +74,11 @@ def fetch_transform_file(transform: TransformSpec, role: str) -> Path:
     """Return the local path of one of a transform's files, after its digest has been checked."""
     assert transform.files is not None
     return fetch_models([Member(name=role, model=transform.files[role].source)])[role].path
+
+
+def fetch_samples_file(verification: Verification) -> Path:
+    """Return the local path of a samples file, after its digest has been checked."""
+    return fetch_models([Member(name="samples", model=verification.source)])["samples"].path
 
 
 def fetch_missing(members: Iterable[Member]) -> None:

@@ -122,6 +122,7 @@ class OfflineServer:
         meanwhile: Callable[[], object] = lambda: None,
         *,
         make_plan: PlanManifest = plan_open_job,
+        checks_samples: bool = True,
     ) -> None:
         """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
         planned = make_plan(manifest, profiles)
@@ -131,6 +132,8 @@ class OfflineServer:
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
         listen = Listen(host=_HOST, port=find_free_port(_HOST))
         config = local_runtime_config(prepared, self.plan, listen, is_binary=True)
+        if not checks_samples:
+            config = config.model_copy(update={"verification": None})
         log = LogForwarder(filter_log)
         try:
             runtime = RuntimeProcess(_configure_offline_serving(config), log=log.descriptor, tuning=planned.tuning)

@@ -11,6 +11,7 @@ from ensemble_operator.manifests.transforms import (
     find_transform_profile,
     format_transform_name,
     get_transform_key,
+    is_profiled_on_samples,
 )
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileTable, build_table, parse_point, parse_transform_facts
@@ -58,6 +59,8 @@ def load_transform_profile(
 
 def _measure_transforms(spec: EnsembleSpec, sample: Sample | None) -> Profile:
     request = build_profile_request(spec)
+    if is_profiled_on_samples(spec):
+        request |= spec.model_dump(mode="json", by_alias=True, include={"verification"})
     with progress() as bar, tempfile.TemporaryFile() as file:  # it has no name, so no items can be left behind
         bar.add_task("profiling", total=None, detail=f"transform {format_transform_name(spec)}")
         if sample is not None:

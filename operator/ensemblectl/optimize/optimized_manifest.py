@@ -15,12 +15,11 @@ from ensemblectl.manifest_editor import remove_cascade, remove_member, set_casca
 from ensemblectl.manifest_file import edit_manifest, read_manifest
 from ensemblectl.messages import format_names, note
 from ensemblectl.optimize.report import OptimizationReport
-from ensemblectl.verify.members import start_server
-from ensemblectl.verify.saved import compare_with_saved, read_saved_cases, remove_saved_results
+from ensemblectl.verify.saved import read_current_results, verify_saved
 
 
 def check_saved_results(file: Path, report: OptimizationReport, members: Sequence[Member]) -> None:
-    """Check that a replica with the new precisions would start, which it does only with the results of `save`.
+    """Check that a replica with the new precisions would start, and return the results of `save`.
 
     Raises:
         EnsembleError: The results differ, or the ensemble does not start.
@@ -30,18 +29,17 @@ def check_saved_results(file: Path, report: OptimizationReport, members: Sequenc
     for member in _list_changed_members(report, members):
         changes[member.name] = {"precision": Precision(member.precision), "calibration": member.calibration}
     drops_members = any(entry["variant"] is None for entry in report["members"])
-    cases = read_saved_cases(manifest.ensemble.spec) if changes and not drops_members else ()
-    if not cases:
+    saved = read_current_results(manifest.ensemble.spec) if changes and not drops_members else None
+    if saved is None:
         return
     optimized = tuple(member.model_copy(update=changes.get(member.name)) for member in manifest.ensemble.spec.members)
-    with start_server(update_spec(remove_saved_results(manifest), members=optimized)) as server:
-        comparisons = compare_with_saved(server, cases, None)
-    for comparison in comparisons:
-        if comparison.is_mismatch:
-            raise DataError(
-                f"--write: {file} is unchanged, because '{comparison.output}' would differ from the results of `save` "
-                f"by up to {comparison.largest_difference:.2g}; raise --agreement, or remove the file `results`"
-            )
+    mismatches = verify_saved(update_spec(manifest, members=optimized), saved, None).describe_mismatches()
+    if mismatches:
+        stored = "the file `results`" if saved.file is None else "`verification`"
+        raise DataError(
+            f"--write: {file} is unchanged, because the ensemble would differ from the results of `save` "
+            f"({mismatches[0]}); raise --agreement, or remove {stored}"
+        )
 
 
 def write_optimization(file: Path, report: OptimizationReport, members: Sequence[Member]) -> None:

@@ -10,5 +10,6 @@ never modifies the user's objects.
    functions that would return other results in a server's batches.
 4. `arguments`, `members` and `outputs` derive the tensors from those runs.
 5. `storing` writes each member in the first format that reproduces its plain outputs, and `pickling` the functions.
-6. `run` writes the manifest, has `verify` serve it from a new process, and only then replaces the folder's content.
+6. `cases` and `samples` store the values between the steps, and `clock` marks those that will expire.
+7. `run` writes the manifest, has `verify` serve it from a new process, and only then replaces the folder's content.
 """

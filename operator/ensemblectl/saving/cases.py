@@ -1,31 +1,37 @@
-"""Chooses the records and results of plain Python that are stored, for `verify` and for each new replica."""
+"""Chooses the runs of plain Python that are stored as requests, for `verify` and for each new replica."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 
 import numpy as np
 
-from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.results import Case
+from ensemble_runtime.compare.requests import RowBatch, StoredRequest
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.functions.values import encode_leaves
 from ensemble_runtime.transforms.base import Array, Tensors, slice_rows
-from ensemblectl.saving.plain import Result
-from ensemblectl.saving.prober import Prober
+from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.transforms.checks import conform_tensors
+from ensemblectl.saving.plain import PlainEnsemble, Result, Run
 from ensemblectl.saving.rules import RuleSetup
 from ensemblectl.saving.sample import encode_sample, encode_texts
 from ensemblectl.saving.signature import Signature
 
 _MAX_BYTES = 48 * 2**20
 """Every replica downloads the file. The first record is stored whatever its size."""
+_MAX_STEP_BYTES = 24 * 2**20
+"""Later requests are stored without their rows, which can be a hundred times as large as a photo."""
+_MAX_FIRST_BYTES = 2**28
 
 
 @dataclass(frozen=True)
 class StoredCases:
-    """The cases of a results file."""
+    """The requests of a samples file."""
 
-    cases: Sequence[Case]
+    cases: Sequence[StoredRequest]
     synthetic: range
     """The positions among them of the probes, which have one record each."""
 
@@ -44,39 +50,89 @@ class StoredCases:
         return StoredCases([*self.cases[: self.synthetic.start], *self.cases[self.synthetic.stop :]], range(0))
 
 
-def list_cases(signature: Signature, rule: RuleSetup | None, sample_runs: int, prober: Prober) -> StoredCases:
+def list_cases(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, sample_runs: int) -> StoredCases:
     """Return as many cases as the file may hold.
 
     The probes with missing values follow the first run, because a replica checks only the first cases.
     """
-    first = list(_make_cases(signature, rule, 0))
-    probes: list[Case] = []
+    make_cases = partial(_make_cases, plain, signature, rule)
+    first = list(make_cases(0))
+    probes: list[StoredRequest] = []
     for run in range(sample_runs, signature.verified_runs):
-        probes += prober.attempt(list, _make_cases(signature, rule, run)) or []
-    others = chain.from_iterable(_make_cases(signature, rule, run) for run in range(1, sample_runs))
+        probes += plain.prober.attempt(list, make_cases(run)) or []
+    others = chain.from_iterable(map(make_cases, range(1, sample_runs)))
 
-    cases: list[Case] = []
+    cases: list[StoredRequest] = []
     size = 0
-    for case in chain(first, probes, others):
-        size += sum(values.nbytes for values in (*case.inputs.values(), *case.results.values()))
+    for whole in chain(first, probes, others):
+        limit = _MAX_STEP_BYTES if cases else _MAX_FIRST_BYTES
+        case = whole if size + whole.size <= limit else replace(whole, batches=())
+        size += case.size
         if cases and size > _MAX_BYTES:
             break
         cases.append(case)
     return StoredCases(cases, range(len(cases))[len(first) : len(first) + len(probes)])
 
 
-def _make_cases(signature: Signature, rule: RuleSetup | None, index: int) -> Iterator[Case]:
+def _make_cases(
+    plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, index: int
+) -> Iterator[StoredRequest]:
+    """Yield one request for a run, or one for each record if a server calls the functions with single records."""
     run = signature.runs[index]
-    record = signature.layout.record
     count = len(run.sample.records)
-    combined = None if rule is None else rule.compute_results(signature.members, run.outputs)
-    size = count if signature.is_batched else 1
-    for first in range(0, count, size):
-        inputs = encode_sample(record, run.sample.take(range(first, first + size)))
-        if combined is None:
-            yield Case(inputs, _stack_results(run.results[first : first + size], signature.results or ()))
+    if signature.is_batched or count == 1:
+        yield _make_case(signature, rule, run, signature.rows[index])
+        return
+    may_be_padded = not all(spec.fixed for spec in signature.inputs)
+    for record in range(count):
+        if may_be_padded:
+            alone = plain.run(run.sample.take([record]))
+            yield _make_case(signature, rule, alone, _encode_rows(signature, alone))
         else:
-            yield Case(inputs, slice_rows(combined, first, size))
+            yield _make_case(signature, rule, _take_record(run, record), slice_rows(signature.rows[index], record, 1))
+
+
+def _take_record(run: Run, record: int) -> Run:
+    outputs = {name: flat.take_rows([record]) for name, flat in run.outputs.items()}
+    return Run(run.sample.take([record]), (), outputs, run.results[record : record + 1])
+
+
+def _encode_rows(signature: Signature, run: Run) -> Tensors:
+    rows: dict[str, Array] = {}
+    for function, flat in zip(signature.layout.functions, run.arguments, strict=True):
+        rows |= encode_leaves(function.arguments, flat.leaves)
+    return rows
+
+
+def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Tensors) -> StoredRequest:
+    inputs = encode_sample(signature.layout.record, run.sample)
+    rows = conform_tensors("save", rows, map(ItemSpec.from_tensor, signature.inputs), count_rows(rows))
+    if rule is None:
+        results = _stack_results(run.results, signature.results or ())
+        outputs = _name_own_outputs(signature, run)
+    else:
+        results = rule.compute_results(signature.members, run.outputs)
+        outputs = {**results, **_name_rule_inputs(signature, rule, run)}
+    return StoredRequest(inputs, results, [RowBatch(rows, outputs)])
+
+
+def _name_own_outputs(signature: Signature, run: Run) -> Tensors:
+    specs = {spec.name: spec for spec in signature.outputs}
+    outputs = {}
+    for member in signature.layout.members:
+        for name, leaf in zip(member.output.tensors, run.outputs[member.name].leaves, strict=True):
+            values = leaf[np.newaxis] if member.wraps_output else leaf
+            values = encode_texts(values) if specs[name].text else values.astype(specs[name].numpy)
+            outputs[format_member_output(name, member.member)] = values
+    return outputs
+
+
+def _name_rule_inputs(signature: Signature, rule: RuleSetup, run: Run) -> Tensors:
+    outputs = {}
+    for spec, stacked in zip(rule.outputs, rule.convert_outputs(signature.members, run.outputs), strict=True):
+        for member, values in zip(signature.members, stacked, strict=True):
+            outputs[format_member_output(spec.name, member.model.member)] = values
+    return outputs
 
 
 def _stack_results(results: Sequence[Result], specs: Sequence[ItemSpec]) -> Tensors:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from ensemble_runtime.commands.replay import StepMismatch
+from ensemble_runtime.compare.comparison import Comparison
 from ensemblectl.saving.errors import SaveError
 
 _MESSAGE_LINES = 12
-_CAUSES = (
-    "a function may read a file's name, the time or a global that has changed since, or it may turn the rounding of a "
-    "member into another decision"
-)
+_CAUSES = "it may read a file's name, the process or its environment, or a global that has changed since"
 
 
 class VerificationError(SaveError):
@@ -27,8 +29,40 @@ class VerificationError(SaveError):
         """The positions of the stored records that differ. It is empty if the server or a request has failed."""
 
 
-def verify_in_new_process(manifest: Path) -> float:
-    """Return the largest difference between the served results and the stored ones.
+class TooManyFlipsError(VerificationError):
+    """Every step matches, but the members' rounding changes more results than are near a boundary."""
+
+    def __init__(self, flips: Comparison) -> None:
+        super().__init__(
+            f"the served result is not that of plain Python: {flips.describe()}, although every step matches; "
+            "`combine` or the rule amplifies the members' rounding, so round their outputs in `combine`",
+            flips.mismatched_rows,
+        )
+        self.flips = flips
+
+
+@dataclass(frozen=True)
+class ServerCheck:
+    """The outcome of a comparison that has found no fault."""
+
+    largest_difference: float | None
+    """Without the flips. It is None if the results were not compared, because of `dated_steps`."""
+    flips: Sequence[Comparison] = ()
+    dated_steps: Sequence[StepMismatch] = ()
+    """The steps that read the clock, and differ."""
+
+
+def describe_faulty_steps(steps: Sequence[StepMismatch]) -> VerificationError:
+    """Return the error that names the first of these steps."""
+    records: set[int] = set()
+    for step in steps:
+        records.update(step.records)
+    message = f"in the server, {steps[0].step} differs from plain Python: {steps[0].cause}; {_CAUSES}"
+    return VerificationError(message, sorted(records))
+
+
+def verify_in_new_process(manifest: Path) -> ServerCheck:
+    """Start a replica, and compare its results with the stored ones.
 
     Raises:
         SaveError: The platform has no server.
@@ -41,16 +75,25 @@ def verify_in_new_process(manifest: Path) -> float:
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as elsewhere:
         done = subprocess.run(command, cwd=elsewhere, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     try:
-        comparisons = json.loads(done.stdout)["saved"]
+        report = json.loads(done.stdout)
+        comparisons = list(map(_read_comparison, report["saved"]))
     except (ValueError, KeyError):
         cause = "\n".join(done.stderr.strip().splitlines()[-_MESSAGE_LINES:])
         raise VerificationError(
             f"the saved ensemble does not serve from a new process in another directory:\n{cause}"
         ) from None
+    steps = list(map(StepMismatch.model_validate, report.get("steps", ())))
+    faulty = [step for step in steps if not step.reads_clock]
+    if faulty:
+        raise describe_faulty_steps(faulty)
     for comparison in comparisons:
-        if comparison["isMismatch"]:
-            rows = comparison["mismatchedRows"]
-            records = f"{len(rows)} of {comparison['rows']} records"
-            message = f"the served '{comparison['output']}' differs from plain Python in {records}; {_CAUSES}"
-            raise VerificationError(message, rows)
-    return max(float(comparison["largestDifference"] or 0) for comparison in comparisons)
+        if comparison.is_mismatch:
+            raise TooManyFlipsError(comparison)
+    largest = max((comparison.largest_difference for comparison in comparisons), default=None)
+    return ServerCheck(largest, list(map(_read_comparison, report.get("flips", ()))), steps)
+
+
+def _read_comparison(document: dict[str, Any]) -> Comparison:
+    if document["largestDifference"] is None:  # JSON has no infinity
+        document = document | {"largestDifference": math.inf}
+    return Comparison.model_validate(document)

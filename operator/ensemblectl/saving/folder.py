@@ -11,11 +11,14 @@ from ensemblectl.saving.errors import SaveError
 
 MEMBERS = "members"
 FUNCTIONS = "functions.zip"
-RESULTS = "results.npz"
+SAMPLES = "ensemble.samples.npz"
 BACKGROUND = "background.npz"
 MANIFEST = "ensemble.yaml"
 
-_ENTRIES = (MEMBERS, FUNCTIONS, RESULTS, BACKGROUND, MANIFEST)
+_OLD_RESULTS = "results.npz"
+"""Release 0.6.0 wrote it in place of the samples."""
+_HEADING = b"# Written by ensemblectl.save"
+_ENTRIES = (MEMBERS, FUNCTIONS, SAMPLES, BACKGROUND, MANIFEST)
 """The manifest is last, so that `up --watch` never sees one without its files."""
 
 
@@ -27,7 +30,7 @@ def draft_folder(folder: Path) -> Iterator[Path]:
         SaveError: The folder has files of these names that `save` has not written, or it cannot be written.
     """
     foreign = [name for name in _ENTRIES if (folder / name).exists()]
-    if foreign and not (folder / FUNCTIONS).exists():
+    if foreign and not _is_from_save(folder):
         raise SaveError(f"{folder / foreign[0]} exists, and is not from `save`; choose another folder")
     created = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
@@ -48,9 +51,23 @@ def draft_folder(folder: Path) -> Iterator[Path]:
                 path.rmdir()
 
 
+def _is_from_save(folder: Path) -> bool:
+    """An ensemble without functions has only its manifest's heading to show that."""
+    return (folder / FUNCTIONS).exists() or _read_manifest(folder).startswith(_HEADING)
+
+
+def _read_manifest(folder: Path) -> bytes:
+    try:
+        return (folder / MANIFEST).read_bytes()
+    except OSError:
+        return b""
+
+
 def _replace_entries(draft: Path, folder: Path, earlier: Path) -> None:
     moves = []
-    for name in _ENTRIES:
+    has_old_results = f"./{_OLD_RESULTS}".encode() in _read_manifest(folder)
+    names = (*_ENTRIES, _OLD_RESULTS) if has_old_results else _ENTRIES
+    for name in names:
         if (folder / name).exists():
             moves.append((folder / name, earlier / name))
         if (draft / name).exists():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 
@@ -19,9 +19,15 @@ class SaveReport:
     """The number of records of `data` whose results are stored."""
     total_records: int
     largest_difference: float | None
-    """A bound on that between the served results and those of the user's own objects; None with `verify=False`."""
+    """A bound on that between the served results and those of the user's own objects, apart from `flipped`.
+
+    It is None with `verify=False`, and if the results have changed with the clock during `save`.
+    """
     warnings: Sequence[str]
     """One message for each Python member, large captured object, guess and limit."""
+    flipped: Mapping[str, int] = field(default_factory=dict)
+    """By result, the number of stored records for which a member's rounding in the server has crossed a boundary."""
+    was_served: bool = False
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -29,6 +35,10 @@ class SaveReport:
         outcome = f"not served yet; on Linux, run `ensemblectl verify {self.manifest}`"
         if self.largest_difference is not None:
             outcome = f"the server matches plain Python on {records} records, within {self.largest_difference:.2g}"
+        elif self.was_served:
+            outcome = "the results change with the clock, so only the other steps were compared; these match"
+        if self.flipped:
+            outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
         lines = [f"saved {self.manifest} (members: {formats})", outcome, *(f"warning: {x}" for x in self.warnings)]
         return "\n".join(lines)
 

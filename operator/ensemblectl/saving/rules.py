@@ -43,6 +43,12 @@ class RuleSetup:
 
     def compute_results(self, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> dict[str, Array]:
         """Apply the rule to the outputs of one run, which are by the user's name of each member."""
+        values = self.convert_outputs(members, outputs)
+        combined = combine_outputs(self.outputs, self.combination, self.weights, values)
+        return {spec.name: results for spec, results in zip(self.outputs, combined, strict=True)}
+
+    def convert_outputs(self, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> list[Array]:
+        """Return each output as the members pass it to the rule, (members, rows, *shape)."""
         values = []
         for leaf, spec in enumerate(self.outputs):
             arrays = []
@@ -53,8 +59,7 @@ class RuleSetup:
                     own = sigmoid(own) if spec.has_sigmoid else softmax(own)
                 arrays.append(own)
             values.append(np.stack(arrays))
-        combined = combine_outputs(self.outputs, self.combination, self.weights, values)
-        return {spec.name: results for spec, results in zip(self.outputs, combined, strict=True)}
+        return values
 
 
 def read_weighting(

@@ -6,7 +6,6 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,22 +13,24 @@ from typing import Any
 import numpy as np
 from pydantic import ValidationError
 
+from ensemble_runtime.compare.requests import ClockUse
+from ensemble_runtime.compare.samples import Samples, write_samples
 from ensemble_runtime.config import Serving
-from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.functions.archive import write_archive
 from ensemble_runtime.functions.columns import find_time_zone
 from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.functions.results import StoredResults, compute_fingerprint, write_results
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes
 from ensemblectl.saving.background import write_background
 from ensemblectl.saving.cases import StoredCases, list_cases
-from ensemblectl.saving.check import VerificationError, verify_in_new_process
+from ensemblectl.saving.check import ServerCheck, describe_faulty_steps
+from ensemblectl.saving.clock import find_clock_use, have_expired
 from ensemblectl.saving.definition import read_definition, to_object_name
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, RESULTS, draft_folder
+from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES, draft_folder
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
 from ensemblectl.saving.nulls import choose_nulls
@@ -38,12 +39,15 @@ from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import run_probes
 from ensemblectl.saving.reference.own_models import measure_drift, run_own_models
 from ensemblectl.saving.reference.whole_data import check_index_unneeded, check_whole_data
+from ensemblectl.saving.remedies import verify_draft
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
 from ensemblectl.saving.sample import Sample, read_sample
+from ensemblectl.saving.samples import build_samples
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
 from ensemblectl.saving.writers.stored import StoredMember
+from ensemblectl.verify.report import describe_flips
 
 __all__ = ["SaveReport", "save"]
 
@@ -114,25 +118,33 @@ def save(
             probes = run_probes(plain, sample, record, Path(scratch), has_dtypes=hasattr(data, "dtypes"))
             signature = derive_signature(plain, record, runs, probes, warnings)
             setup = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
-            writer = _Writer(plain, signature, setup, draft, to_object_name(destination.resolve().name, "ensemble"))
+            clock = find_clock_use(plain, signature, runs, warnings)
+            name = to_object_name(destination.resolve().name, "ensemble")
+            writer = _Writer(plain, signature, setup, draft, name, clock)
             stored = writer.write_members(progress, warnings)
             explanation = write_background(data, signature, setup, draft, warnings) if explain else None
-            cases = list_cases(signature, setup, len(runs), plain.prober)
+            cases = list_cases(plain, signature, setup, len(runs))
             spec = writer.write_spec(stored, cases, explanation, warnings)
-            writer.write_manifest(spec, cases)
+            samples = writer.write_manifest(spec, cases)
+            if not samples.batches:
+                warnings.append("replicas will not check the members, whose rows are empty or too large to store")
         except (ValidationError, ManifestError) as error:
             raise SaveError(f"the ensemble exceeds what a manifest can declare: {error}") from error
         drift = measure_drift(plain, signature, setup, own_outputs, warnings)
-        difference = None
+        check = ServerCheck(None)
         if verify:
             progress.show("serving the folder from a new process", is_slow=True)
-            # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
-            difference = _verify(writer, spec, cases, warnings) + drift
+            check = _verify(writer, spec, cases, runs, warnings)
 
+    # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
+    difference = None if check.largest_difference is None else check.largest_difference + drift
+    flipped = {flips.output: len(flips.mismatched_rows) for flips in check.flips}
     formats = {name: str(member.source["format"]) for name, member in zip(members, stored, strict=True)}
     warnings += plain.prober.list_warnings()
     warnings += _list_limits(signature)
-    report = SaveReport(destination / MANIFEST, formats, cases.records, len(data), difference, warnings)
+    report = SaveReport(
+        destination / MANIFEST, formats, cases.records, len(data), difference, warnings, flipped, was_served=verify
+    )
     with show_notes():
         note(str(report))
     return report
@@ -188,21 +200,16 @@ def _check_batching(plain: PlainEnsemble, data: Any, runs: Sequence[Run], record
     check_rows_independent(plain, sample, record)
 
 
-def _verify(writer: _Writer, spec: dict[str, Any], cases: StoredCases, warnings: list[str]) -> float:
-    """Return the server's largest difference from the stored results. A probe that it fails only adds a warning."""
-    try:
-        return verify_in_new_process(writer.folder / MANIFEST)
-    except VerificationError as error:
-        if not cases.synthetic or not cases.are_synthetic(error.records):
-            raise
-        outcome = "returns other results than plain Python" if error.records else "fails"
-    writer.write_manifest(spec, cases.drop_synthetic())
-    difference = verify_in_new_process(writer.folder / MANIFEST)
-    warnings.append(
-        f"the server {outcome} for synthetic records with missing, empty, infinite or fractional values; if clients "
-        "will send such values, add a record with them to `data`, and save again"
-    )
-    return difference
+def _verify(
+    writer: _Writer, spec: dict[str, Any], cases: StoredCases, runs: Sequence[Run], warnings: list[str]
+) -> ServerCheck:
+    """Compare a server with the stored results."""
+    check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings)
+    # Reading the clock excuses a difference only if the time has changed the user's own results too.
+    if check.dated_steps and not have_expired(writer.plain, runs):
+        raise describe_faulty_steps(check.dated_steps)
+    warnings += map(describe_flips, check.flips)
+    return check
 
 
 @dataclass(frozen=True)
@@ -214,6 +221,7 @@ class _Writer:
     rule: RuleSetup | None
     folder: Path
     name: str
+    clock: ClockUse
 
     def write_members(self, progress: _Progress, warnings: list[str]) -> list[StoredMember]:
         outputs = self.signature.outputs if self.rule is None else self.rule.outputs
@@ -235,7 +243,7 @@ class _Writer:
         explanation: dict[str, Any] | None,
         warnings: list[str],
     ) -> dict[str, Any]:
-        """Write the functions, and return the manifest's spec without the results' file."""
+        """Write the functions, and return the manifest's spec without `verification`."""
         files = {FUNCTIONS_ROLE: self._write_functions(warnings)}
         spec = build_spec(self.signature, self.rule, members, files, self.folder)
         if explanation is not None:
@@ -246,16 +254,15 @@ class _Writer:
             spec["serving"] = {"maxBodyMib": _BODY_MARGIN * largest_mib}
         return spec
 
-    def write_manifest(self, spec: dict[str, Any], stored: StoredCases) -> None:
-        """Write the results and the manifest."""
-        spec = deepcopy(spec)
-        # The fingerprint is that of the manifest as every reader sees it, and does not cover the results' own file.
+    def write_manifest(self, spec: dict[str, Any], stored: StoredCases) -> Samples:
+        """Write the manifest and the samples file, and return the content of that."""
+        # The digests are those of the manifest as every reader sees it.
         manifest = self.folder / MANIFEST
         manifest.write_text(format_manifest(self.name, spec), "utf-8")
-        fingerprint = compute_fingerprint(read_manifest(manifest).ensemble.spec)
-        write_results(self.folder / RESULTS, StoredResults(fingerprint, stored.cases))
-        spec["transforms"][0]["files"][RESULTS_ROLE] = describe_file(self.folder / RESULTS, self.folder)
-        manifest.write_text(format_manifest(self.name, spec), "utf-8")
+        samples = build_samples(read_manifest(manifest).ensemble.spec, stored.cases, self.clock)
+        verification = {"uri": f"file://./{SAMPLES}", "sha256": write_samples(self.folder / SAMPLES, samples)}
+        manifest.write_text(format_manifest(self.name, spec | {"verification": verification}), "utf-8")
+        return samples
 
     def _write_functions(self, warnings: list[str]) -> dict[str, Any]:
         definition = self.plain.definition

@@ -18,6 +18,7 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
+from ensemblectl.client.inference import predict
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.sample import SampleFile
 from ensemblectl.host.client import run_runtime_command
@@ -72,8 +73,12 @@ def _find_device_kind(server: OfflineServer) -> DeviceKind:
     return DeviceKind.GPU if uses_gpu else DeviceKind.CPU
 
 
-def start_server(manifest: Manifest, data: SampleFile | None = None) -> closing[OfflineServer]:
+def start_server(
+    manifest: Manifest, data: SampleFile | None = None, *, checks_samples: bool = False
+) -> closing[OfflineServer]:
     """Start an ensemble in which every member runs on every row. `data` has the rows to profile on.
+
+    By default it ignores the stored samples, which may be out of date, and would then keep it from starting.
 
     Raises:
         EnsembleError: The manifest has simulated devices, or the ensemble does not start.
@@ -82,9 +87,15 @@ def start_server(manifest: Manifest, data: SampleFile | None = None) -> closing[
     if spec.devices.simulated:
         raise ManifestError("devices.simulated: simulated devices run no model; remove them to verify the ensemble")
     HOSTS.expect_libraries(find_libraries(VERIFY, spec))
-    # Stored samples may be out of date, and would then keep the server from starting.
-    offline = to_offline_manifest(update_spec(manifest, verification=None), cascade=False)
-    return closing(OfflineServer(offline, (), make_plan=partial(plan_few_rows, data=data)))
+    offline = to_offline_manifest(manifest, cascade=False)
+    make_plan = partial(plan_few_rows, data=data)
+    return closing(OfflineServer(offline, (), make_plan=make_plan, checks_samples=checks_samples))
+
+
+def remove_transforms(manifest: Manifest) -> Manifest:
+    """Return the ensemble whose requests are the members' rows."""
+    serving = manifest.ensemble.spec.serving.model_copy(update={"transform_workers": None})
+    return update_spec(manifest, transforms=None, serving=serving)
 
 
 def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:
@@ -105,6 +116,11 @@ def serve_selected_rows(server: OfflineServer, rows: SelectedRows) -> ServedRows
 def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = False) -> Arrays:
     """Return the outputs for some rows, show the progress, and warn about unknown categories."""
     return predict_with_progress(server, inputs, _ROWS_PER_REQUEST, {"return_members": members}).outputs
+
+
+def request_members(server: ServedModel, inputs: Arrays) -> Arrays:
+    """Return the combined outputs and each member's for a few rows, without any message."""
+    return predict(server, inputs, rows_per_request=_ROWS_PER_REQUEST, parameters={"return_members": True}).outputs
 
 
 def check_members(

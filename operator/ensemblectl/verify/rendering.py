@@ -13,6 +13,7 @@ from ensemblectl.reports.terminal import titled_table
 from ensemblectl.verify.commands import MemberCheck, Outcome
 from ensemblectl.verify.report import (
     VerificationReport,
+    describe_flips,
     describe_unverified,
     find_largest_difference,
     list_mismatched_rows,
@@ -36,7 +37,8 @@ def render_report(report: VerificationReport, *, verbose: bool = False) -> Rende
 def list_findings(report: VerificationReport, *, verbose: bool = False) -> list[str]:
     """Return what the comparisons leave out. The limits of the references matter only without the user's results."""
     checks = report.list_checks()
-    lines = []
+    lines = [str(step) for step in report.steps if step.reads_clock]
+    lines += map(describe_flips, report.flips)
     if verbose or not report.matches_own_results:
         lines += describe_unverified(checks)
         lines += [f"unconfirmed guess: {guess}" for guess in report.guesses]
@@ -71,10 +73,14 @@ def _describe_verdict(report: VerificationReport) -> str:
     do_members_match = bool(counts) and counts[Outcome.VERIFIED] == counts.total()
     if report.records is not None and report.records.is_mismatch:
         return "the ensemble returns other results for JSON records than for the rows of --data"
+    if any(not step.reads_clock for step in report.steps):
+        return "the ensemble differs from the results of `save`"
     if report.expected or report.saved:
         return _compare_with_own_results(report, do_members_match=do_members_match)
     if report.is_mismatch:
         return f"the served predictions differ from their reference; if they are right, {_REMEDIES}"
+    if report.steps:
+        return "the other steps match those of `save`, whose results are out of date; pass --data and --expected"
     if report.is_empty:
         return f"nothing was verified; {_REMEDIES}"
     if do_members_match:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from ensemble_runtime.commands.replay import StepMismatch
 from ensemble_runtime.compare.comparison import Comparison
 from ensemblectl.messages import format_names
 from ensemblectl.verify.commands import DeliberateDifference, MemberCheck, Outcome, UnverifiedReason
@@ -29,6 +30,10 @@ class VerificationReport:
     """The comparison of each combined output with `--expected`."""
     saved: Sequence[Comparison] = ()
     """The comparison of each result with that of plain Python, for the records that `save` has stored."""
+    steps: Sequence[StepMismatch] = ()
+    """The steps that differ from those of `save`. If all of them read the clock, `saved` is empty."""
+    flips: Sequence[Comparison] = ()
+    """The results that differ from those of `save`, although every step matches."""
     transforms: Sequence[MemberCheck] = ()
     """The results of whole items against the library that the ensemble comes from, or the lack of such a reference."""
     approximations: Sequence[MemberCheck] = ()
@@ -57,7 +62,8 @@ class VerificationReport:
     @property
     def is_mismatch(self) -> bool:
         """Whether any served result differs from its reference."""
-        return any(check.is_mismatch for check in self.list_checks())
+        has_faulty_step = any(not step.reads_clock for step in self.steps)
+        return has_faulty_step or any(check.is_mismatch for check in self.list_checks())
 
     @property
     def matches_own_results(self) -> bool:
@@ -100,8 +106,7 @@ class VerificationReport:
             "expected": [comparison.model_dump(mode="json", by_alias=True) for comparison in self.expected],
             "rejectedRows": [{"row": row, "error": error} for row, error in sorted(self.rejected_rows.items())],
         }
-        if self.saved:
-            document["saved"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.saved]
+        document |= self._dump_saved()
         if self.row_names:
             document["rowNames"] = {str(row): name for row, name in self.row_names.items()}
         if self.expected_differences:
@@ -118,9 +123,20 @@ class VerificationReport:
             document["guesses"] = list(self.guesses)
         return document
 
+    def _dump_saved(self) -> dict[str, Any]:
+        document = {}
+        if self.saved or self.steps:
+            document["saved"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.saved]
+        if self.steps:
+            document["steps"] = [step.model_dump(mode="json", by_alias=True) for step in self.steps]
+        if self.flips:
+            document["flips"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.flips]
+        return document
+
     def describe_mismatches(self) -> list[str]:
-        """Return one line for each member that differs."""
-        return [self._describe_mismatch(check) for check in self.list_checks() if check.is_mismatch]
+        """Return one line for each step and each member that differs."""
+        steps = [str(step) for step in self.steps if not step.reads_clock]
+        return steps + [self._describe_mismatch(check) for check in self.list_checks() if check.is_mismatch]
 
     def describe_gaps(self, *, strict: bool) -> list[str]:
         """Return one line for each reason to fail apart from a mismatch: a failed reference, or with `strict` any."""
@@ -129,6 +145,8 @@ class VerificationReport:
         if not strict:
             return describe_unverified(check for check in checks if check.reason is UnverifiedReason.REFERENCE_FAILED)
         gaps = describe_unverified([*checks, *filter(None, [self.records])])
+        if not has_results:
+            gaps += [str(step) for step in self.steps if step.reads_clock]
         if self.guesses and not has_results:
             gaps.append("the manifest has guesses of `init`; check each `# guess:` comment, and then delete it")
         unserved_rows = self.rejected_rows.keys() - self._find_invalid_rows()
@@ -209,6 +227,11 @@ def describe_unverified(checks: Iterable[MemberCheck]) -> list[str]:
         if check.outcome is Outcome.UNVERIFIED:
             members.setdefault(_describe_reason(check), []).append(check.member)
     return [f"unverified: {format_names(names)} ({reason})" for reason, names in members.items()]
+
+
+def describe_flips(flips: Comparison) -> str:
+    """Return the line for a result that differs, although every step matches."""
+    return f"{flips.describe()}, where the rounding of a member has flipped the result; every step matches"
 
 
 def find_largest_difference(check: MemberCheck) -> float:

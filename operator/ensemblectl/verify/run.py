@@ -14,6 +14,7 @@ from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
+from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.server import ServedModel, describe_model, discover_model
@@ -59,13 +60,15 @@ from ensemblectl.verify.rows import (
     run_on_accepted_rows,
     select_rows,
 )
-from ensemblectl.verify.samples import record_samples, store_samples
+from ensemblectl.verify.samples import record_samples, remove_members, store_samples
 from ensemblectl.verify.saved import (
     CHANGED,
-    compare_with_saved,
-    has_saved_results,
-    read_saved_cases,
-    remove_saved_results,
+    SavedResults,
+    add_saved_comparisons,
+    read_current_results,
+    remove_results_file,
+    request_saved,
+    verify_saved,
 )
 from ensemblectl.verify.served_items import ServedItems, find_reference
 from ensemblectl.verify.training import apply_training_versions
@@ -130,19 +133,15 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     return replace(verification, report=replace(verification.report, guesses=guesses))
 
 
-def verify_saved_manifest(file: Path, tolerance: float | None) -> Verification:
+def verify_saved_manifest(file: Path, saved: SavedResults, tolerance: float | None) -> Verification:
     """Serve a manifest from `save` on this machine, and compare it with the stored results of plain Python.
 
     Raises:
-        EnsembleError: The manifest has no such results, they do not apply, or the ensemble does not start.
+        EnsembleError: They do not apply, or the ensemble does not start.
     """
-    manifest = read_manifest(file)
-    cases = read_saved_cases(manifest.ensemble.spec)
-    if not cases:
+    if not saved.is_current:
         raise UnverifiedError(f"{CHANGED}; save the ensemble again, or pass --data")
-    with start_server(remove_saved_results(manifest)) as server:
-        saved = compare_with_saved(server, cases, tolerance)
-    return Verification(VerificationReport(saved[0].rows, saved[0].rows, saved=saved))
+    return Verification(verify_saved(read_manifest(file), saved, tolerance))
 
 
 def update_samples(file: Path, source: RowSource) -> Path:
@@ -163,11 +162,17 @@ def update_samples(file: Path, source: RowSource) -> Path:
 
 def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
     verify = _verify_items if manifest.ensemble.spec.transforms else _verify_rows
-    installed = verify(manifest, options)
-    return Verification(*apply_training_versions(manifest, apply_own_results(installed.report), installed.samples))
+    saved = read_current_results(manifest.ensemble.spec)
+    installed = verify(manifest, options, saved)
+    samples = installed.samples
+    if samples is not None and saved is not None and saved.file is not None:
+        # The results of the user's own objects are a better reference than any that a server can record.
+        samples = replace(samples, requests=saved.samples.requests, provenance=saved.samples.provenance)
+        samples = remove_members(samples, samples.provenance.clock.members)
+    return Verification(*apply_training_versions(manifest, apply_own_results(installed.report), samples))
 
 
-def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
+def _verify_rows(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> Verification:
     data = SampleFile(options.source.path, options.source.options) if options.profiles_rows else None
     with start_server(manifest, data) as server:
         served = serve_rows(server, options.source)
@@ -182,9 +187,13 @@ def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
             records=check_records(server.model, served.rows, tolerance),
             expected_cause=cause,
         )
-        if options.write and not apply_own_results(report).is_mismatch:
-            return Verification(report, record_samples(manifest, server, served))
-    return Verification(report)
+        results = request_saved(server, saved, options.tolerance) if saved else None
+        # The results of `save` may yet outrank a mismatch.
+        may_match = results is not None or not apply_own_results(report).is_mismatch
+        samples = record_samples(manifest, server, served) if options.write and may_match else None
+    if results is not None:
+        report = add_saved_comparisons(report, manifest, results)
+    return Verification(report, samples)
 
 
 def _check_members(served: ServedRows, options: VerifyOptions) -> list[MemberCheck]:
@@ -199,17 +208,16 @@ def _build_photo_checker(options: VerifyOptions) -> PhotoChecker | None:
     return PhotoChecker(options.source, options.tolerance, options.allow_pickle) if options.checks_photos else None
 
 
-def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
+def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> Verification:
     """Check the results of whole items, and then the members on the rows that the transforms make."""
     spec = manifest.ensemble.spec
     rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
-    cases = read_saved_cases(spec)
-    if has_saved_results(spec) and not cases:
-        note(CHANGED)
-    manifest = remove_saved_results(manifest)
+    manifest = remove_results_file(manifest)
     with start_server(manifest) as server:
         served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
-        report = replace(report, saved=compare_with_saved(server, cases, options.tolerance))
+        results = request_saved(server, saved, options.tolerance) if saved else None
+    if results is not None:
+        report = add_saved_comparisons(report, manifest, results)
     if options.expected is not None and "://" not in options.expected and report.expected_cause is None:
         text_format = options.source.options.text_format
         read = partial(read_expected, Path(options.expected), served.server, served.rows, text_format)
@@ -221,8 +229,15 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     if not compare and not record:
         return Verification(report)
     photos = _build_photo_checker(options)
+    has_stored_items = saved is not None or find_results_key(spec.transforms) is not None
     members, samples = check_members_on_rows(
-        manifest, served, options.tolerance, compare=compare, record=record, photos=photos
+        manifest,
+        served,
+        options.tolerance,
+        compare=compare,
+        record=record,
+        record_items=not has_stored_items,
+        photos=photos,
     )
     if report.saved or covers_transforms(spec, members):
         report = replace(report, transforms=[check for check in report.transforms if check.member != TRANSFORMS])

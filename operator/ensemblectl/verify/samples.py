@@ -1,9 +1,10 @@
-"""`verify --write`: stores a few rows and each member's outputs, with which every replica checks itself."""
+"""`verify --write`: stores a few rows and their outputs, with which every replica checks its members and its rule."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -14,23 +15,25 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.differences import ValuePair
+from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.samples import MAX_BYTES, SampleBatch, Samples, write_samples
 from ensemble_runtime.config import DeviceKind, Precision
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member, list_compactable_outputs
-from ensemblectl.client.inference import is_ragged, predict
-from ensemblectl.client.server import ServedModel
+from ensemble_runtime.verification.digests import hash_rule
+from ensemblectl.client.inference import is_ragged
 from ensemblectl.local.private_server import OfflineServer
 from ensemblectl.manifest_editor import set_verification
 from ensemblectl.manifest_file import edit_manifest
 from ensemblectl.messages import note
-from ensemblectl.verify.members import ServedRows, start_server
+from ensemblectl.verify.members import ServedRows, request_members, start_server
 from ensemblectl.verify.rows import Arrays, take_rows
 
 _ROWS = 32
-_TARGET_BYTES = 8 * 2**20
+TARGET_BYTES = 8 * 2**20
 """Large images and masks get fewer rows, because every replica downloads and runs them at its start."""
-_MAX_WHOLE_BYTES = MAX_BYTES - 2**20
+MAX_WHOLE_BYTES = MAX_BYTES - 2**20
 """Outputs that fit into the file beside its headers stay whole, so that the previous release's runtime reads them."""
 
 
@@ -49,7 +52,7 @@ def choose_sample_rows(inputs: Arrays, outputs: Arrays) -> NDArray[np.intp]:
     """Return the positions of the rows to store: those that most often expose a fault, and then evenly spaced ones."""
     total = len(next(iter(inputs.values())))
     row_bytes = sum(_count_bytes(values) for values in (*inputs.values(), *outputs.values())) / total
-    count = max(1, min(_ROWS, total, math.floor(_TARGET_BYTES / max(row_bytes, 1))))
+    count = max(1, min(_ROWS, total, math.floor(TARGET_BYTES / max(row_bytes, 1))))
     unusual = [row for values in inputs.values() for row in _find_unusual_rows(values)]
     spread = np.linspace(0, total - 1, count).astype(int).tolist()
     chosen = list(dict.fromkeys(unusual))[: count // 2]
@@ -99,12 +102,30 @@ def _move_to_cpu(manifest: Manifest) -> Manifest:
 def _record(spec: EnsembleSpec, server: OfflineServer, inputs: Arrays) -> Samples:
     """Record the outputs of the members that repeat their results. `spec` is the one in the user's manifest."""
     batches = _split_by_shape(inputs)
-    responses = [_request_members(server.model, batch) for batch in batches]
-    repeated = _request_members(server.model, batches[0])
+    responses = [request_members(server.model, batch) for batch in batches]
+    repeated = request_members(server.model, batches[0])
+    digests = _hash_repeatable_members(spec, server, responses[0], repeated)
+    combined_names = [tensor.name for tensor in spec.outputs]
+    has_rule_inputs = rule_traits(spec.combination.rule).combines and len(digests) == len(server.spec.members)
+    if not has_rule_inputs or not _are_repeated(combined_names, responses[0], repeated):
+        combined_names = []
+    recorded = []
+    for batch, response in zip(batches, responses, strict=True):
+        outputs = {name: {x.name: response[f"{x.name}@{name}"] for x in spec.outputs} for name in digests}
+        combined = {name: response[name] for name in combined_names}
+        recorded.append(SampleBatch(batch, outputs, combined=combined))
+    stacking = server.spec.combination.model
+    return Samples(digests, _fit_into_file(spec, recorded), rule=hash_rule(spec, stacking.sha256 if stacking else None))
+
+
+def _hash_repeatable_members(
+    spec: EnsembleSpec, server: OfflineServer, first: Arrays, repeated: Arrays
+) -> dict[str, MemberDigests]:
     declared = {member.name: member for member in spec.members}
     digests = {}
     for member in server.spec.members:
-        if member.dropout or not _are_repeated(member.name, responses[0], repeated):
+        names = [name for name in repeated if name.endswith(f"@{member.name}")]
+        if member.dropout or not _are_repeated(names, first, repeated):
             note(f"member '{member.name}' returns other outputs each time, so replicas will not check it")
             continue
         assert member.model.sha256 is not None, "pinned before the server started"
@@ -112,19 +133,34 @@ def _record(spec: EnsembleSpec, server: OfflineServer, inputs: Arrays) -> Sample
         digests[member.name] = hash_member(
             declared[member.name], member.model.sha256, spec.inputs, spec.outputs, predictions
         )
-    recorded = []
-    for batch, response in zip(batches, responses, strict=True):
-        outputs = {name: {x.name: response[f"{x.name}@{name}"] for x in spec.outputs} for name in digests}
-        recorded.append(SampleBatch(batch, outputs))
-    if sum(map(_count_batch_bytes, recorded)) > _MAX_WHOLE_BYTES:
+    return digests
+
+
+def _fit_into_file(spec: EnsembleSpec, recorded: list[SampleBatch]) -> list[SampleBatch]:
+    if sum(map(count_batch_bytes, recorded)) > MAX_WHOLE_BYTES:
+        note("replicas will not check the rule, because the outputs are too large to store")
+        recorded = [replace(batch, combined={}) for batch in recorded]
+    if sum(map(count_batch_bytes, recorded)) > MAX_WHOLE_BYTES:
         names = list_compactable_outputs(spec.inputs, spec.outputs)
         recorded = [batch.compact(names) for batch in recorded]
-    return Samples(digests, recorded)
+    return recorded
 
 
-def _count_batch_bytes(batch: SampleBatch) -> int:
+def remove_members(samples: Samples, names: Collection[str]) -> Samples:
+    """Return the samples without the outputs of some members, and so without those of the rule."""
+    if not names:
+        return samples
+    members = {name: digests for name, digests in samples.members.items() if name not in names}
+    batches = []
+    for batch in samples.batches:
+        batches.append(replace(batch, outputs={name: batch.outputs[name] for name in members}, combined={}))
+    return replace(samples, members=members, batches=batches)
+
+
+def count_batch_bytes(batch: SampleBatch) -> int:
+    """Return about the size of a batch in the file, where texts are not padded to `maxBytes`."""
     size = 0
-    for tensors in (batch.inputs, *batch.outputs.values()):
+    for tensors in (batch.inputs, batch.combined, *batch.outputs.values()):
         size += sum(map(_count_bytes, tensors.values()))
     return size
 
@@ -136,13 +172,8 @@ def _split_by_shape(inputs: Arrays) -> list[Arrays]:
     return [{name: np.asarray(values[row])[None] for name, values in inputs.items()} for row in range(rows)]
 
 
-def _request_members(server: ServedModel, inputs: Arrays) -> Arrays:
-    return predict(server, inputs, rows_per_request=_ROWS, parameters={"return_members": True}).outputs
-
-
-def _are_repeated(member: str, first: Arrays, second: Mapping[str, NDArray[Any]]) -> bool:
+def _are_repeated(names: Sequence[str], first: Arrays, second: Mapping[str, NDArray[Any]]) -> bool:
     tolerance = get_tolerance(Precision.FP32).relative
-    names = [name for name in first if name.endswith(f"@{member}")]
     return not any(ValuePair(first[name], second[name]).find_mismatches(tolerance).any() for name in names)
 
 

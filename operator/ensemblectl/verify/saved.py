@@ -1,75 +1,177 @@
-"""Compares an ensemble from `save` with the results that plain Python returned for its sample."""
+"""Compares an ensemble from `save` with the results that plain Python returned for its sample.
+
+The comparison is end to end. Only if a result differs do the steps run alone, which shows whether one of them is at
+fault, the clock has moved on, or rounding has flipped the result.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
-
-from numpy.typing import NDArray
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.requests import StoredRequest
+from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
 from ensemble_runtime.config.transforms.spec import find_results_key
-from ensemble_runtime.functions.results import Case, compare_results, compute_fingerprint, read_results
-from ensemble_runtime.functions.structures import to_array
+from ensemble_runtime.errors import EnsembleError, VerificationError
+from ensemble_runtime.functions.results import compute_fingerprint, read_results
+from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, decode_texts, pair_results
+from ensemble_runtime.verification.digests import hash_ensemble
 from ensemblectl.client.files import to_object_array
 from ensemblectl.client.inference import predict
-from ensemblectl.local.models import fetch_transform_file
+from ensemblectl.errors import RuntimeEndedError, ServerRefusedError
+from ensemblectl.local.models import fetch_samples_file, fetch_transform_file
 from ensemblectl.local.private_server import OfflineServer
-from ensemblectl.messages import progress
-from ensemblectl.verify.members import find_loosest_tolerance
+from ensemblectl.messages import note, progress
+from ensemblectl.verify.flips import judge_flips
+from ensemblectl.verify.members import find_loosest_tolerance, start_server
+from ensemblectl.verify.report import VerificationReport
+from ensemblectl.verify.rows import Arrays
+from ensemblectl.verify.steps import check_steps, list_row_batches
 
 CHANGED = "the members, weights or functions have changed since `save`, so its results do not apply"
 
 
-def has_saved_results(spec: EnsembleSpec) -> bool:
-    """Return whether a manifest names results of `save`."""
-    return find_results_key(spec.transforms) is not None
+@dataclass(frozen=True)
+class SavedResults:
+    """What `save` has stored for an ensemble."""
+
+    samples: Samples
+    is_current: bool
+    """Whether the results apply to the ensemble as it is now."""
+    file: Path | None = None
+    """The samples file. None for a folder of release 0.6.0, which has no values between the steps."""
 
 
-def read_saved_cases(spec: EnsembleSpec) -> Sequence[Case]:
-    """Return the stored cases, or none if there are none that apply to the ensemble as it is now.
+@dataclass(frozen=True)
+class ServedResults:
+    """A server's responses to the stored requests."""
+
+    saved: SavedResults
+    pairs: Sequence[PairedValues]
+    tolerance: Tolerance
+
+    def compare(self) -> list[Comparison]:
+        """Compare each result, without knowing why it differs."""
+        return [paired.compare(allow_decisions(self.tolerance)) for paired in self.pairs]
+
+
+def read_saved_results(spec: EnsembleSpec) -> SavedResults | None:
+    """Return the results of `save`, or None if the manifest has none.
 
     Raises:
         EnsembleError: The file is missing or damaged.
     """
-    if not has_saved_results(spec):
-        return ()
-    assert spec.transforms is not None
-    stored = read_results(fetch_transform_file(spec.transforms[0], RESULTS_ROLE))
-    return stored.cases if stored.fingerprint == compute_fingerprint(spec) else ()
+    if spec.transforms and find_results_key(spec.transforms) is not None:
+        stored = read_results(fetch_transform_file(spec.transforms[0], RESULTS_ROLE))
+        return SavedResults(Samples({}, (), requests=stored.cases), stored.fingerprint == compute_fingerprint(spec))
+    if spec.verification is None:
+        return None
+    file = fetch_samples_file(spec.verification)
+    samples = read_samples(file)
+    digest = samples.provenance.saved_ensemble
+    return None if digest is None else SavedResults(samples, digest == hash_ensemble(spec), file)
 
 
-def remove_saved_results(manifest: Manifest) -> Manifest:
-    """Return the manifest without the file, with which a mismatch would keep the server from starting."""
+def read_current_results(spec: EnsembleSpec) -> SavedResults | None:
+    """Return the results of `save` if there are some that apply, and log why others do not."""
+    try:
+        saved = read_saved_results(spec)
+    except EnsembleError as error:
+        if find_results_key(spec.transforms) is not None:
+            raise
+        note(f"cannot use the stored samples: {error}")  # `--write` must be able to replace a damaged file
+        return None
+    if saved is not None and not saved.is_current:
+        note(CHANGED)
+        return None
+    return saved
+
+
+def remove_results_file(manifest: Manifest) -> Manifest:
+    """Return a manifest of release 0.6.0 without the file, with which a mismatch would stop the server."""
     spec = manifest.ensemble.spec
-    if not has_saved_results(spec):
+    if find_results_key(spec.transforms) is None:
         return manifest
     first, *others = spec.transforms or ()
     files = {role: file for role, file in (first.files or {}).items() if role != RESULTS_ROLE}
     return update_spec(manifest, transforms=(first.model_copy(update={"files": files}), *others))
 
 
-def compare_with_saved(server: OfflineServer, cases: Sequence[Case], tolerance: float | None) -> list[Comparison]:
-    """Request the results of the cases, and compare them. `tolerance` replaces that of the least exact member."""
-    if not cases:
-        return []
-    served = []
+def verify_saved(manifest: Manifest, saved: SavedResults, tolerance: float | None) -> VerificationReport:
+    """Start the ensemble with the checks of a replica, and compare its results.
+
+    Raises:
+        EnsembleError: It does not start for another reason than the steps in the report, or a request fails.
+    """
+    manifest = remove_results_file(manifest)
+    records = sum(request.items for request in saved.samples.requests)
+    report = VerificationReport(records, records)
+    try:
+        running = start_server(manifest, checks_samples=saved.file is not None)
+    except RuntimeEndedError as error:
+        if error.exit_code != VerificationError.exit_code or saved.file is None:
+            raise
+        report = replace(report, steps=check_steps(manifest, saved.file, saved.samples))
+        if not report.is_mismatch:
+            raise
+        # The report also shows what the fault does to the results, unless it makes the requests fail.
+        with start_server(manifest) as server, suppress(ServerRefusedError):
+            report = replace(report, saved=request_saved(server, saved, tolerance).compare())
+        return report
+    with running as server:
+        served = request_saved(server, saved, tolerance)
+    return add_saved_comparisons(report, manifest, served)
+
+
+def request_saved(server: OfflineServer, saved: SavedResults, tolerance: float | None) -> ServedResults:
+    """Send the stored requests. `tolerance` replaces that of the least exact member."""
+    requests = saved.samples.requests
+    responses = []
     with progress() as bar:
-        task = bar.add_task("comparing with `save`", total=len(cases), detail="")
-        for case in cases:
-            inputs = _to_request(case, server.spec)
-            served.append(predict(server.model, inputs, rows_per_request=server.request_rows, parameters={}).outputs)
+        task = bar.add_task("comparing with `save`", total=len(requests), detail="")
+        for request in requests:
+            inputs = _to_client_inputs(request, server.spec)
+            responses.append(predict(server.model, inputs, rows_per_request=server.request_rows, parameters={}).outputs)
             bar.update(task, advance=1)
-    return compare_results(cases, served, find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance))
+    allowed = find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance)
+    return ServedResults(saved, pair_results(requests, responses), allowed)
 
 
-def _to_request(case: Case, spec: EnsembleSpec) -> dict[str, NDArray[Any]]:
+def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served: ServedResults) -> VerificationReport:
+    """Return a report with the outcome of the stored requests. It may start a server, so close the first one."""
+    saved = served.saved
+    comparisons = served.compare()
+    has_differences = any(comparison.mismatched_rows for comparison in comparisons)
+    if not has_differences or saved.file is None:
+        return replace(report, saved=comparisons)
+
+    steps = check_steps(manifest, saved.file, saved.samples)
+    if any(not step.reads_clock for step in steps):
+        return replace(report, saved=comparisons, steps=steps)
+    if steps:  # the stored results are those of another day
+        return replace(report, steps=steps)
+
+    checked: set[int] = set()
+    for _, records in list_row_batches(saved.samples.requests):
+        checked.update(records)
+    judgements = [judge_flips(paired, served.tolerance, checked) for paired in served.pairs]
+    flips = [judgement.flips for judgement in judgements if judgement.flips.mismatched_rows]
+    return replace(report, saved=[judgement.comparison for judgement in judgements], flips=flips)
+
+
+def _to_client_inputs(request: StoredRequest, spec: EnsembleSpec) -> Arrays:
     inputs = {}
     for tensor in spec.request_signature.inputs:
-        values = case.inputs[tensor.name]
-        inputs[tensor.name] = to_object_array(file.tobytes() for file in values) if tensor.is_file else to_array(values)
+        values = request.inputs[tensor.name]
+        if tensor.is_file:
+            inputs[tensor.name] = to_object_array(file.tobytes() for file in values)
+        else:
+            inputs[tensor.name] = decode_texts(values)
     return inputs

@@ -12,15 +12,16 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest, update_spec
+from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair
-from ensemble_runtime.compare.samples import Samples, Tensors, read_samples
+from ensemble_runtime.compare.requests import Tensors
+from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.compare.subsets import match_subset
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.local.models import fetch_models
+from ensemblectl.local.models import fetch_samples_file
 from ensemblectl.local.private_server import OfflineServer
 from ensemblectl.local.training.selection import STACKING_MODEL, find_mismatches, list_trained_models
 from ensemblectl.messages import format_names, note
@@ -28,11 +29,13 @@ from ensemblectl.verify.commands import MemberCheck, Outcome, UnverifiedReason
 from ensemblectl.verify.item_results import compare_pair
 from ensemblectl.verify.members import (
     find_member_tolerance,
+    remove_transforms,
     request_outputs,
     start_server,
 )
 from ensemblectl.verify.report import VerificationReport
 from ensemblectl.verify.rows import Arrays
+from ensemblectl.verify.samples import remove_members
 
 _SAMPLES = "the samples from training"
 
@@ -58,7 +61,9 @@ def apply_training_versions(
 
     if new_samples is None or report.is_mismatch:
         return report, None
-    samples = _remove_members(new_samples, unproven)
+    if unproven:  # a replica that reproduces its samples calls the member verified
+        note(f"replicas will not check {format_names(sorted(unproven))}; record their samples with --training-env")
+    samples = remove_members(new_samples, unproven)
     return report, replace(samples, as_trained=tuple(model.name for model in models if model.name in samples.members))
 
 
@@ -103,8 +108,7 @@ def _compare_with_samples(manifest: Manifest, names: Collection[str]) -> dict[st
     if samples is None or not any(name in samples.as_trained for name in names):
         return {}
     # Samples hold the rows that the transforms have made.
-    serving = spec.serving.model_copy(update={"transform_workers": None})
-    with start_server(update_spec(manifest, transforms=None, serving=serving)) as server:
+    with start_server(remove_transforms(manifest)) as server:
         members = [
             member for member in server.spec.members if member.name in names and _has_samples(spec, member, samples)
         ]
@@ -115,8 +119,7 @@ def _read_stored_samples(spec: EnsembleSpec) -> Samples | None:
     if spec.verification is None:
         return None
     try:
-        (file,) = fetch_models([Member(name="samples", model=spec.verification.source)]).values()
-        return read_samples(file.path)
+        return read_samples(fetch_samples_file(spec.verification), max_requests=0)
     except EnsembleError as error:  # `verify --write` must be able to replace a damaged file
         note(f"cannot use the stored samples: {error}")
         return None
@@ -145,13 +148,3 @@ def _run_samples(server: OfflineServer, members: Sequence[Member], samples: Samp
 
 def _decode_texts(tensors: Tensors) -> Arrays:
     return {name: np.char.decode(values) if values.dtype.kind == "S" else values for name, values in tensors.items()}
-
-
-def _remove_members(samples: Samples, names: Collection[str]) -> Samples:
-    """Leave out unproven outputs, because a replica that reproduces its samples calls the member verified."""
-    if not names:
-        return samples
-    note(f"replicas will not check {format_names(sorted(names))}; record their samples with --training-env")
-    members = {name: digests for name, digests in samples.members.items() if name not in names}
-    batches = [replace(batch, outputs={name: batch.outputs[name] for name in members}) for batch in samples.batches]
-    return Samples(members, batches)

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest, update_spec
+from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.client.inference import RequestSender, is_ragged, split_rows
@@ -18,8 +18,9 @@ from ensemblectl.data.item_rows import ItemRows, split_items
 from ensemblectl.messages import format_names
 from ensemblectl.predict.run import show_row_progress
 from ensemblectl.verify.commands import MemberCheck
-from ensemblectl.verify.members import check_members, serve_rows, start_server
+from ensemblectl.verify.members import check_members, remove_transforms, serve_rows, start_server
 from ensemblectl.verify.photos import PhotoChecker, merge_checks
+from ensemblectl.verify.recorded_requests import add_requests, record_requests
 from ensemblectl.verify.rows import RowSource
 from ensemblectl.verify.samples import record_samples
 from ensemblectl.verify.served_items import ServedItems
@@ -52,6 +53,7 @@ def check_members_on_rows(
     *,
     compare: bool,
     record: bool,
+    record_items: bool,
     photos: PhotoChecker | None = None,
 ) -> tuple[list[MemberCheck], Samples | None]:
     """Serve the ensemble without its transforms on the rows that these make of the items.
@@ -60,10 +62,11 @@ def check_members_on_rows(
         tolerance: Replaces the tolerances that follow from the precisions.
         compare: Whether to compare each member with its library.
         record: Whether to record samples for the self-check of replicas.
+        record_items: Whether those samples also get whole items, for the check of the transforms.
         photos: Replaces the comparison for the members whose library reads the files itself.
     """
-    serving = manifest.ensemble.spec.serving.model_copy(update={"transform_workers": None})
-    manifest = update_spec(manifest, transforms=None, serving=serving)
+    spec = manifest.ensemble.spec
+    manifest = remove_transforms(manifest)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder, start_server(manifest) as server:
         on_photos = photos.check_items(served, server, _MAX_ROW_BYTES) if photos else []
         compare = compare and len(on_photos) < len(served.spec.members)
@@ -77,8 +80,11 @@ def check_members_on_rows(
         checks = check_members(served_rows, source, tolerance) if compare else []
         numbers = served.rows.indices[rows.items].tolist()
         checks = merge_checks(on_photos, [_renumber_rows(check, numbers) for check in checks])
-        samples = record_samples(manifest, server, served_rows) if record else None
-    return checks, samples
+        if not record:
+            return checks, None
+        requests = record_requests(spec, server.model, served.rows.inputs) if record_items else None
+        samples = record_samples(manifest, server, served_rows)
+    return checks, samples if requests is None else add_requests(samples, requests)
 
 
 def _limit_input_bytes(spec: EnsembleSpec) -> int:

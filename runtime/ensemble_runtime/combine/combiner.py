@@ -35,11 +35,13 @@ from ensemble_runtime.combine.rules.base import (
     member_shares,
 )
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, make_row_rule
+from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import (
@@ -66,6 +68,7 @@ from ensemble_runtime.shm.member_queue import wait_for_reports
 from ensemble_runtime.shm.rings import ENTRY, view_packed_rows
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
+from ensemble_runtime.verification.rule import check_rule
 
 logger = logging.getLogger(__name__)
 Report = list[int]
@@ -96,7 +99,8 @@ class Combiner:
         remotes = {remote.name for remote in config.remotes}
         self._shared_rings = {i for i, cell in enumerate(config.cells) if cell.device in remotes} | {len(config.cells)}
         """The report rings of remotes and of the supervisor, in which every entry names its member."""
-        accumulators = OutputAccumulators(arena, models)
+        self.accumulators = accumulators = OutputAccumulators(arena, models)
+        """Those of the version with which the runtime has started."""
         self.streaming = accumulators.streaming
         """Whether rows are accumulated as they arrive."""
         self._completions = CompletionTracker(arena, accumulators)
@@ -392,6 +396,8 @@ def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, F
     """Create a combiner that continues from the state in the arena."""
     try:
         combiner = Combiner(arena, models)
+        if arena.starting[0]:
+            _check_stored_outputs(arena, combiner.accumulators, models)
     except EnsembleError as error:
         arena.combiner_error.set(str(error))
         raise
@@ -403,6 +409,17 @@ def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, F
     arena.combiner_busy_since[0] = time.monotonic_ns()
     combiner.recover()
     return combiner
+
+
+def _check_stored_outputs(arena: Arena, accumulators: OutputAccumulators, models: Mapping[str, FetchedModel]) -> None:
+    """Check the rule against the samples file, if this runtime has both."""
+    config = arena.config
+    has_rule = config.shard is None and rule_traits(config.combination.rule).combines
+    if not has_rule or SAMPLES_KEY not in models:
+        return
+    samples = read_samples(verified_path(models[SAMPLES_KEY]), max_requests=0)
+    model = models.get(COMBINATION_MODEL)
+    check_rule(accumulators.combine_values, config, samples, model.sha256 if model else None)
 
 
 def gateways_with_unread_completions(arena: Arena) -> list[int]:
@@ -506,6 +523,20 @@ class OutputAccumulators:
             values = [member_values(o) for o in range(len(outs))]
             _apply_row_rule(self._row_rule, outs, slice(None), values, self._shares[positions])
         self._rules.finish(outs, slice(None), member_values, positions)
+
+    def combine_values(self, values: Sequence[Sequence[Array]]) -> list[Array]:
+        """Return the outputs for rows outside the arena, given as `values[output][member]`."""
+        rows = slice(None)
+        outs = []
+        for spec, members in zip(self._config.combined_outputs, values, strict=True):
+            shape = spec.shape if spec.fixed else members[0].shape[1:]
+            outs.append(np.zeros((len(members[0]), *shape), spec.numpy))
+        if self._row_rule is not None:
+            _apply_row_rule(self._row_rule, outs, rows, values, self._shares)
+        for output, accumulator in enumerate(self._rules.accumulators):
+            combine_at_once(accumulator, outs[output], rows, values[output])
+        self._rules.finish(outs, rows, lambda output: values[output])
+        return outs
 
     def _member_values(self, rows: Rows, output: int) -> list[Array]:
         return [self._members[m][output][rows] for m in self.combined]

@@ -21,8 +21,8 @@ class ItemBatch(Schema):
     name: str = Field(description="The batch's name in messages.")
 
 
-class SplitRequest(Schema):
-    """The input of `ensemble-runtime split`."""
+class ChainRequest(Schema):
+    """The fields of a spec that a command needs in order to load the transforms."""
 
     transforms: tuple[TransformSpec, ...]
     inputs: tuple[TensorSpec, ...]
@@ -30,6 +30,11 @@ class SplitRequest(Schema):
     members: tuple[Member, ...]
     combination: Combination
     serving: Serving = Serving()
+
+
+class SplitRequest(ChainRequest):
+    """The input of `ensemble-runtime split`."""
+
     batches: tuple[ItemBatch, ...]
     rows_per_item: int = Field(ge=1, description="At most so many rows are kept, from all over an item.")
     max_bytes: int = Field(ge=1, description="No further item is split once the rows have this size.")

@@ -13,6 +13,7 @@ from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
 from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
 from ensemble_runtime.commands.partition_records import PartitionProgress, PartitionReport
 from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress, TransformRecord
+from ensemble_runtime.commands.replay import ReplayRequest, StepMismatch
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
@@ -96,6 +97,10 @@ PARTITION: Command[profiling.PartitionRequest, PartitionReport | PartitionProgre
 SPLIT = Command(
     "split", "write the rows that transforms make of items", "ensemble_runtime.transforms.sampling:write_rows",
     SplitRequest, SplitRows, (CACHE,),
+)
+REPLAY = Command(
+    "replay", "run the transforms on stored requests", "ensemble_runtime.verification.command:replay_requests",
+    ReplayRequest, StepMismatch, (CACHE,),
 )
 DOCTOR = Command(
     "doctor", "check this machine", "ensemble_runtime.profiling.doctor:check_machine",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
@@ -18,3 +20,8 @@ class Comparison(BaseModel):
     mismatched_rows: tuple[int, ...] = Field((), description="The rows that differ by more than the tolerance.")
     changed_class_rows: tuple[int, ...] = Field((), description="The rows whose most probable class differs.")
     is_mismatch: bool = Field(description="Whether more rows differ than the precision explains.")
+
+    def describe(self) -> str:
+        """Return the size of a mismatch, where the rows are records."""
+        size = f" by up to {self.largest_difference:.2g}" if math.isfinite(self.largest_difference) else ""
+        return f"'{self.output}' differs{size} in {len(self.mismatched_rows)} of {self.rows} records"

@@ -52,10 +52,10 @@ class VerificationState(StrEnum):
 
 
 class Verification(Schema):
-    """The location and digest of a samples file, which holds input rows and each member's outputs for them."""
+    """The location and digest of a samples file, which holds requests and the values between their steps."""
 
     uri: Annotated[str, StringConstraints(pattern=r"^[a-z][a-z0-9+.-]*://.+", max_length=2048)] = Field(
-        description="The file that `ensemblectl verify --write` wrote, with any scheme that `model.uri` accepts."
+        description="The file that `save` or `verify --write` wrote, with any scheme that `model.uri` accepts."
     )
     sha256: Sha256 = Field(description="SHA-256 digest of the file, verified before it is parsed.")
     secret_name: ObjectName | None = optional(
@@ -91,7 +91,7 @@ def hash_member(
         "member": member.model_dump(mode="json", include=_MEMBER_SETTINGS, exclude_defaults=True),
         "sources": [_dump_settings(source, _IGNORED_SOURCE_FIELDS) for source in member.sources],
         "inputs": [_dump_input(spec) for spec in inputs],
-        "outputs": [_dump_settings(spec, _IGNORED_TENSOR_FIELDS) for spec in outputs],
+        "outputs": [dump_tensor_settings(spec) for spec in outputs],
         "returns": [member.predictions or spec.predictions or predictions for spec in outputs],
         "predictions": predictions,
     }
@@ -105,6 +105,11 @@ def list_compactable_outputs(inputs: Sequence[TensorSpec], outputs: Sequence[Ten
     if any(spec.stack is not None for spec in inputs):
         return []
     return [spec.name for spec in outputs if spec.kind is not OutputKind.DETECTION]
+
+
+def dump_tensor_settings(spec: TensorSpec) -> dict[str, object]:
+    """Return the fields of a tensor that determine its values, as opposed to its limits and examples."""
+    return _dump_settings(spec, _IGNORED_TENSOR_FIELDS)
 
 
 def _dump_input(spec: TensorSpec) -> dict[str, object]:

@@ -60,8 +60,8 @@ def read_background(path: Path, specs: Sequence[TensorSpec]) -> list[Array]:
         ManifestError: The file is damaged, or does not fit the inputs.
     """
     try:
-        columns = read_samples(path).batches[0].inputs
-    except ManifestError as error:
+        columns = read_samples(path, max_requests=0).batches[0].inputs
+    except (ManifestError, IndexError) as error:
         raise ManifestError(f"explanation.background: {path} is not a background file; {_REMEDY}") from error
     try:
         return [_assemble_input(spec, columns) for spec in specs]

@@ -72,7 +72,7 @@ class _Functions(Transform[FunctionsOptions]):
             raise ValueError(f"the combine function needs member '{missing[0]}'; restore it, or save again without it")
 
     def make_example(self) -> Tensors | None:
-        """Return the first record of the sample."""
+        """Return the first stored record of a folder from release 0.6.0. Later ones have it in `verification`."""
         path = self.context.files.get(RESULTS_ROLE)
         if path is None:
             return None

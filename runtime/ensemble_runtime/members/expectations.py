@@ -72,6 +72,7 @@ class StoredRows:
     def __init__(self, samples: Samples, config: RuntimeConfig, batch_size: int) -> None:
         """Keep the rows that the manifest still allows; `maxLength` or `maxBytes` may have been lowered since."""
         self._digests = samples.members
+        self._clock = samples.provenance.clock
         self._config = config
         batches = [_add_stacked_inputs(batch, config) for batch in samples.batches]
         self._stored = [batch for batch in batches if _has_inputs(batch, config.inputs)]
@@ -94,6 +95,8 @@ class StoredRows:
             raise UnverifiableError("its outputs are random (`dropout`)")
         if member.rows_interact:
             raise UnverifiableError("its outputs depend on the batch (`rowsInteract`)")
+        if member.name in self._clock.members:
+            raise UnverifiableError("it reads the clock")
         if stored is None:
             raise UnverifiableError("the samples file has no outputs for it; run `ensemblectl verify --write`")
         if stored != current:

@@ -19,12 +19,13 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.commands.profile_records import ItemFacts, TransformRecord
+from ensemble_runtime.compare.samples import MAX_FILE_BYTES, read_samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
-from ensemble_runtime.config.transforms.spec import get_memory_budget, list_transform_files
+from ensemble_runtime.config.transforms.spec import derive_request_signature, get_memory_budget, list_transform_files
 from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
 from ensemble_runtime.devices.threads import limit_threads
-from ensemble_runtime.errors import DataError
+from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
@@ -61,13 +62,14 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         for key, source in sources.items()
     }
     given = None if request.data is None else _read_items(request.data)
+    stored = _read_stored_item(request, cache)
     limit_threads(1)  # the CPU time would include threads that only spin
     before = read_process_memory()["VmRSS"]
     chain = load_chain(request, files, example_shape=request.item_shape)
     loaded = read_process_memory()["VmHWM"]
 
     if given is None:
-        measurement = _measure_example(chain, len(request.members))
+        measurement = _measure_example(chain, len(request.members), stored)
     else:
         items = [unpad_texts(item, chain.signature.inputs) for item in given]
         measurement = _measure_data(chain, items, len(request.members))
@@ -103,9 +105,25 @@ class _Measurement:
     item_bytes: int = 0
 
 
-def _measure_example(chain: Chain, members: int) -> _Measurement:
+def _read_stored_item(request: TransformProfileRequest, cache: Path) -> Tensors | None:
+    """Return the first record of the samples file, if it has the inputs of a request."""
+    if request.verification is None:
+        return None
     try:
-        item = make_example_item(chain)
+        file = fetch(request.verification.source, cache, max_bytes=MAX_FILE_BYTES)
+        requests = read_samples(file.path, max_requests=1).requests
+    except EnsembleError as error:  # `verify --write` must be able to replace a damaged file
+        logger.warning("the transforms are profiled without the stored samples: %s", error)
+        return None
+    specs = derive_request_signature(request).inputs
+    if not requests or requests[0].inputs.keys() != {spec.name for spec in specs}:
+        return None
+    return unpad_texts(take_row(requests[0].inputs, 0), specs)
+
+
+def _measure_example(chain: Chain, members: int, stored: Tensors | None) -> _Measurement:
+    try:
+        item = stored or make_example_item(chain)
         if item is not None:
             trim_heap()
             reset_peak_memory()  # the memory that generating the item took does not count

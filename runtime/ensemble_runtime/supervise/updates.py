@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 from multiprocessing import Pipe
 from pathlib import Path
 
-from ensemble_runtime.compare.samples import MAX_BYTES, read_samples
+from ensemble_runtime.compare.samples import MAX_FILE_BYTES, read_samples
 from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.fusion import expand_fused_groups
@@ -81,10 +81,10 @@ def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
         EnsembleError: It is unavailable, has another digest, or is not a samples file.
     """
     try:
-        file = fetch(verification.source, cache, max_bytes=2 * MAX_BYTES)
+        file = fetch(verification.source, cache, max_bytes=MAX_FILE_BYTES)
     except EnsembleError as error:
         raise type(error)(f"verification: {str(error).removeprefix('model ')}") from error
-    read_samples(file.path)
+    read_samples(file.path, max_requests=0)
     return file
 
 

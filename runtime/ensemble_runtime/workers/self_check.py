@@ -167,7 +167,7 @@ class CellCheck:
         if self._device.kind is DeviceKind.SIMULATED:
             return UnverifiableError("a simulated device runs no model")
         try:
-            samples = read_samples(verified_path(self._files[SAMPLES_KEY]))
+            samples = read_samples(verified_path(self._files[SAMPLES_KEY]), max_requests=0)
         except EnsembleError as error:
             # The supervisor has read it. A worker must be able to restart after `verify --write` has replaced it.
             return UnverifiableError(f"the samples file has changed since the start: {error}")

@@ -229,7 +229,7 @@ def test_push_names_the_users_data_and_installs_the_packages_of_the_functions(re
     error = str(invoke("push", manifest, "s3://unused", "--dry-run", code=ModelInvalidError.exit_code).exception)
     assert all(text in error for text in ("python 3.13", "inflection==0.5.1", "--build-image"))
     listing = invoke("push", manifest, "s3://unused", "--dry-run", "--image", "example.com/own").stdout
-    assert "results.npz  (samples: contains your data)" in listing
+    assert "ensemble.samples.npz  (samples: contains your data)" in listing
     assert "functions.zip\n" in listing
 
     invoke("push", manifest, "s3://unused", "--build-context", tmp_path / "context")

@@ -12,10 +12,11 @@ import torch
 from torch import nn
 
 import ensemblectl
+from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import read_archive
-from ensemble_runtime.functions.results import read_results
-from ensemblectl.saving import run
+from ensemblectl.saving import remedies
+from ensemblectl.saving.check import ServerCheck
 from ensemblectl.saving.writers import guards
 
 RECORDS = [{"x": row} for row in np.random.default_rng(0).normal(0, 3, (4, 4)).astype(np.float32)]
@@ -156,7 +157,7 @@ def test_module_in_training_mode_is_reported_and_left_as_it_was(tmp_path):
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("combine", [take_first, None], ids=["combine", "rule"])
 def test_reported_difference_is_that_from_the_module_in_its_own_precision(tmp_path, monkeypatch, dtype, combine):
-    monkeypatch.setattr(run, "verify_in_new_process", lambda _: 0.0)  # a server that returns the stored results
+    monkeypatch.setattr(remedies, "verify_in_new_process", lambda _: ServerCheck(0.0))  # an exact server
     module = nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Linear(16, 2)).eval().to(dtype)
 
     report = save(tmp_path, module, combine, verify=True)
@@ -170,7 +171,7 @@ def test_reported_difference_is_that_from_the_module_in_its_own_precision(tmp_pa
     assert [warning for warning in report.warnings if "float16 on cpu is stored as float32" in warning]
     assert module[0].weight.dtype == dtype
     # A replica in FP32 must be able to reproduce the stored results.
-    case = read_results(report.manifest.parent / "results.npz").cases[0]
+    case = read_samples(report.manifest.with_suffix(".samples.npz")).requests[0]
     np.testing.assert_allclose(case.results["prediction"], call_stored(report, case.inputs["x"]), atol=1e-6)
 
 

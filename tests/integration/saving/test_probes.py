@@ -18,12 +18,12 @@ from dateutil import tz
 from sklearn.linear_model import LinearRegression
 
 import ensemblectl
+from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.layout import EnsembleLayout
 from ensemble_runtime.functions.records import Items
-from ensemble_runtime.functions.results import read_results
-from ensemblectl.saving import prober, run
+from ensemblectl.saving import prober, remedies
 from ensemblectl.saving.check import VerificationError
 
 MODEL = LinearRegression().fit([[0.0], [1.0]], [0.0, 2.0])
@@ -110,7 +110,7 @@ def test_synthetic_record_that_the_server_does_not_reproduce_is_a_warning(tmp_pa
     report = save(tmp_path, fill_number, NUMBERS, add_process_id, verify=True)
 
     assert [warning for warning in report.warnings if "other results than plain Python for synthetic" in warning]
-    assert len(read_results(report.manifest.parent / "results.npz").cases) == report.records == len(NUMBERS)
+    assert len(read_samples(report.manifest.with_suffix(".samples.npz")).requests) == report.records == len(NUMBERS)
 
 
 @pytest.mark.parametrize("records", [[0], [1, 3], []], ids=["real", "both", "no start"])
@@ -118,7 +118,7 @@ def test_failure_on_a_record_of_data_remains_an_error(tmp_path, monkeypatch, rec
     def fail(_):
         raise VerificationError("differs", records)
 
-    monkeypatch.setattr(run, "verify_in_new_process", fail)
+    monkeypatch.setattr(remedies, "verify_in_new_process", fail)
     with pytest.raises(EnsembleError, match="differs"):
         save(tmp_path, fill_number, NUMBERS, verify=True)
 

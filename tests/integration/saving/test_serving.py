@@ -70,14 +70,14 @@ def test_save_and_each_new_replica_reject_results_that_differ(tmp_path, capfd):
         return outputs["m"] + os.getpid()
 
     members = {"m": (MODEL, lambda item: np.array([[item["count"]]], float))}
-    with pytest.raises(EnsembleError, match="'prediction' differs from plain Python"):
+    with pytest.raises(EnsembleError, match="function 'combine' differs from plain Python: 'prediction'"):
         ensemblectl.save(tmp_path / "saved", members, add_process_id, data=TABLE)
     assert not (tmp_path / "saved").exists()
 
     report = ensemblectl.save(tmp_path / "saved", members, add_process_id, data=TABLE, verify=False)
     with pytest.raises(EnsembleError, match="code 79"):
         Ensemble.load(report.manifest)
-    assert "does not reproduce the results of `save`" in capfd.readouterr().err
+    assert "function 'combine' does not match the samples" in capfd.readouterr().err
 
 
 @pytest.mark.slow

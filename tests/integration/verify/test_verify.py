@@ -108,7 +108,7 @@ def test_large_outputs_are_written_as_subsets_that_replicas_check(
     }
     manifest = folder / "patches.yaml"
     manifest.write_text(yaml.safe_dump(yaml.safe_load((folder / "ensemble.yaml").read_text()) | {"spec": spec}))
-    monkeypatch.setattr(sample_recording, "_MAX_WHOLE_BYTES", 0)
+    monkeypatch.setattr(sample_recording, "MAX_WHOLE_BYTES", 0)
 
     code, _, messages = run("verify", manifest, "--data", "patch.npy", "--write")
 

@@ -87,9 +87,9 @@ def test_pickle_is_rejected(path):
 
 
 def test_later_version_is_named(path):
-    replace_entry(path, "samples.json", lambda _: json.dumps({"version": 3}).encode())
+    replace_entry(path, "samples.json", lambda _: json.dumps({"version": 4}).encode())
 
-    with pytest.raises(ManifestError, match="version 3, expected 1 to 2"):
+    with pytest.raises(ManifestError, match="version 4, expected 1 to 3"):
         read_samples(path)
 
 

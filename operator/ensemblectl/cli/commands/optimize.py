@@ -7,11 +7,13 @@ from pathlib import Path
 from ensemble_runtime.config.verification import Verification
 from ensemblectl.cli.output import OutputFormat, emit, save_html
 from ensemblectl.data.files import STDIN
+from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note
 from ensemblectl.optimize.rendering import render_optimization, render_optimization_html
 from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
 from ensemblectl.verify.rows import RowSource
 from ensemblectl.verify.run import update_samples
+from ensemblectl.verify.saved import read_current_results
 
 _SAMPLE_ROWS = 64
 
@@ -45,6 +47,8 @@ def _update_samples(file: Path, verification: Verification | None, options: Opti
         return
     if not verification.uri.startswith("file://") or options.data == STDIN:
         note(f"{verification.uri} still applies, and is unchanged; `ensemblectl verify --write` records new samples")
+        return
+    if read_current_results(read_manifest(file).ensemble.spec) is not None:  # the samples of `save` still apply
         return
     written = update_samples(file, RowSource(options.data, options.reading, _SAMPLE_ROWS, options.labels))
     note(f"updated the verification samples in {written}; it contains rows of {options.data.name}")

@@ -10,15 +10,21 @@ from ensemblectl.messages import note, summarize_messages, warn
 from ensemblectl.verify.rendering import render_report
 from ensemblectl.verify.run import VerifyOptions, verify_manifest, verify_saved_manifest, verify_server
 from ensemblectl.verify.samples import store_samples
+from ensemblectl.verify.saved import SavedResults
 
 
-def show_saved_verification(file: Path, tolerance: float | None, output: OutputFormat, *, verbose: bool) -> None:
+def show_saved_verification(
+    file: Path, saved: SavedResults, tolerance: float | None, output: OutputFormat, *, strict: bool, verbose: bool
+) -> None:
     """Compare a manifest from `save` with its stored results, and print the report; see `show_verification`."""
     with summarize_messages(f"verifying {file}", verbose=verbose):
-        report = verify_saved_manifest(file, tolerance).report
+        report = verify_saved_manifest(file, saved, tolerance).report
     emit(output, report.to_document(), lambda: render_report(report, verbose=verbose))
     if report.is_mismatch:
         raise VerificationError("the served predictions differ from those of `save`")
+    gaps = report.describe_gaps(strict=strict)
+    if gaps:
+        raise UnverifiedError("; ".join(gaps))
 
 
 def show_verification(address: str, options: VerifyOptions, output: OutputFormat, *, verbose: bool = False) -> None:
@@ -47,4 +53,6 @@ def show_verification(address: str, options: VerifyOptions, output: OutputFormat
     written = store_samples(Path(address), verification.samples)
     rows = sum(batch.rows for batch in verification.samples.batches)
     note(f"wrote {written}, and set `verification` in {address}, so replicas check themselves")
-    warn(f"the file contains {rows} rows of your data; protect it as you protect {options.source.path.name}")
+    items = sum(request.items for request in verification.samples.requests)
+    content = f"{items} whole items and {rows} rows" if items else f"{rows} rows"
+    warn(f"the file contains {content} of your data; protect it as you protect {options.source.path.name}")

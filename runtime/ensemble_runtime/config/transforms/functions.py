@@ -11,7 +11,7 @@ RESULTS_ROLE = "results"
 
 
 class FunctionsOptions(TransformOptions):
-    """Runs the file `functions` of `ensemblectl.save`. A replica serves only after it has reproduced `results`."""
+    """Runs the file `functions` of `ensemblectl.save`. Only folders of release 0.6.0 have the file `results`."""
 
     type_name = "Functions"
     implementation = "ensemble_runtime.functions.transform:load_functions"

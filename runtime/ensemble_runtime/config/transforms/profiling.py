@@ -11,6 +11,7 @@ from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.config.verification import Verification
 
 TRANSFORM_DEVICE_TYPE = "cpu-1"
 """The device type of a transform's profile, whose times are CPU seconds."""
@@ -28,3 +29,4 @@ class TransformProfileRequest(Schema):
     serving: Serving = Field(default_factory=Serving)
     item_shape: tuple[int, ...] | None = Field(None, description="The size of the synthetic item.")
     data: Path | None = Field(None, description="An npz file of items to measure instead, with keys `INDEX/INPUT`.")
+    verification: Verification | None = Field(None, description="Its first request replaces the synthetic item.")

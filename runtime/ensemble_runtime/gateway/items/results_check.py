@@ -1,4 +1,4 @@
-"""Checks that a starting replica reproduces the results that `ensemblectl.save` has stored.
+"""Checks that a starting replica reproduces the results in a folder of release 0.6.0, which has no stored steps.
 
 The supervisor names the file once all processes are ready, and keeps the replica unready until the first gateway has
 sent the records through the whole pipeline. A mismatch ends the runtime.
@@ -15,17 +15,19 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import ItemLease
 from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline
-from ensemble_runtime.functions.results import Case, compare_results, compute_fingerprint, read_results
+from ensemble_runtime.functions.results import compute_fingerprint, read_results
 from ensemble_runtime.gateway.protocol.encoder import outcome_error
 from ensemble_runtime.gateway.protocol.packing import view_elements
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.transforms.base import Array, slice_rows
 from ensemble_runtime.util.wire_elements import encode_texts
+from ensemble_runtime.verification.comparison import allow_decisions, pair_results
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +35,10 @@ _POLL_SECONDS = 0.01
 _MAX_CASES = 32
 _MAX_SECONDS = 30.0
 """No further case starts after this time."""
-_REMEDY = "use the packages and files of `save`, or remove the transform's file `results` to serve anyway"
+_REMEDY = (
+    "if a function reads the clock or rounds its result, save the ensemble again; otherwise use the packages and files "
+    "of `save`, or remove the transform's file `results` to serve anyway"
+)
 
 
 async def check_results_when_due(arena: Arena, pipeline: ItemPipeline) -> None:
@@ -66,7 +71,7 @@ async def _find_mismatch(path: Path, pipeline: ItemPipeline) -> str | None:
     served = []
     for whole in stored.cases:
         count = min(whole.items, pipeline.max_rows)
-        case = Case(slice_rows(whole.inputs, 0, count), slice_rows(whole.results, 0, count))
+        case = StoredRequest(slice_rows(whole.inputs, 0, count), slice_rows(whole.results, 0, count))
         results = await _request_results(pipeline, case)
         if results is None:
             logger.warning("the result is unverified, because some members are not available yet")
@@ -76,10 +81,11 @@ async def _find_mismatch(path: Path, pipeline: ItemPipeline) -> str | None:
         if time.monotonic() > deadline:
             break
 
-    for comparison in compare_results(cases, served, _find_loosest_tolerance(config)):
+    tolerance = allow_decisions(_find_loosest_tolerance(config))
+    for paired in pair_results(cases, served):
+        comparison = paired.compare(tolerance)
         if comparison.is_mismatch:
-            records = f"{len(comparison.mismatched_rows)} of {comparison.rows} records"
-            return f"'{comparison.output}' differs by up to {comparison.largest_difference:.2g} in {records}"
+            return comparison.describe()
     logger.info("the result matches that of `save` for %d records", sum(case.items for case in cases))
     return None
 
@@ -92,7 +98,7 @@ def _find_loosest_tolerance(config: RuntimeConfig) -> Tolerance:
     return max(candidates, key=lambda tolerance: tolerance.relative)
 
 
-async def _request_results(pipeline: ItemPipeline, case: Case) -> dict[str, Sequence[Array] | Array] | None:
+async def _request_results(pipeline: ItemPipeline, case: StoredRequest) -> dict[str, Sequence[Array] | Array] | None:
     """Return the results of a case, or None if a quorum has left out a member.
 
     Raises:
@@ -114,7 +120,7 @@ async def _request_results(pipeline: ItemPipeline, case: Case) -> dict[str, Sequ
         pipeline.release(lease)
 
 
-def _lease_inputs(pipeline: ItemPipeline, case: Case) -> ItemLease:
+def _lease_inputs(pipeline: ItemPipeline, case: StoredRequest) -> ItemLease:
     specs = pipeline.config.request_signature.inputs
     shapes = []
     contents = []

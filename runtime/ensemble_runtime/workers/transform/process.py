@@ -19,6 +19,7 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, TransformLink
 from ensemble_runtime.storage.cache import FetchedModel
 from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
 from ensemble_runtime.workers.transform.items import ItemRunner
 from ensemble_runtime.workers.transform.session import WorkerSession
@@ -33,7 +34,7 @@ def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: 
     """Load the transforms, and serve one gateway until it exits.
 
     Raises:
-        EnsembleError: A transform cannot be loaded. The message is in the arena too.
+        EnsembleError: A transform cannot be loaded, or differs from the samples. The message is in the arena too.
     """
     config = arena.config
     table = arena.transforms
@@ -43,6 +44,9 @@ def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: 
     limit_threads(max(1, int((cores - cell_cores) // table.count)))
     try:
         chain = load_chain(config, files, threads=max(1, int(cores // table.count)))
+        # All workers load the same files. One that restarts must not take a serving replica down.
+        if worker == 0 and not table.was_ready[worker]:
+            check_transforms(chain, config, files)
     except EnsembleError as error:
         table.load_errors[worker].set(str(error))
         raise

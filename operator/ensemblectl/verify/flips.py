@@ -1,0 +1,79 @@
+"""Decides which differences from end to end are only flips. Pure.
+
+A result has **flipped** if it differs although every step matches: a member's rounding has crossed a boundary in a
+later step. Few records are near a boundary, so more flips than that are still a mismatch. But a price in cents or a
+large mask has a boundary everywhere, so a flip that changes little of its result does not count towards the limit.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+
+import numpy as np
+
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.comparators import measure_differences
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.differences import Array
+from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.verification.comparison import PairedValues, allow_decisions
+
+_BOUNDARY_SHARE = 0.01
+_SIZE_SHARE = 0.1
+_MIN_ENCODED_LENGTH = 128
+"""A shorter text may be a label. A longer one is taken for an encoding, such as the run lengths of a mask."""
+
+
+@dataclass(frozen=True)
+class Judgement:
+    """The outcome for one result."""
+
+    comparison: Comparison
+    """Unless it is a mismatch, its largest difference leaves the flips out."""
+    flips: Comparison
+
+
+def judge_flips(paired: PairedValues, tolerance: Tolerance, checked: Collection[int]) -> Judgement:
+    """Compare one result of all records. `checked` has the records whose steps have been run, and have all matched."""
+    flips = paired.compare(tolerance)
+    flipped = set(flips.mismatched_rows)
+    large = []
+    others = PairedValues(paired.name)
+    for record, expected, actual in zip(paired.records, paired.expected, paired.actual, strict=True):
+        if record not in flipped:
+            others.add(record, expected, actual)
+        elif not _is_small_flip(expected, actual, tolerance.relative):
+            large.append(record)
+
+    allowed = allow_decisions(tolerance).count_allowed_outliers(flips.rows)
+    if all(record in checked for record in large):
+        near_boundary = min(math.ceil(_BOUNDARY_SHARE * flips.rows), flips.rows - 1)
+        allowed = max(allowed, near_boundary)
+    flips = flips.model_copy(update={"is_mismatch": len(large) > allowed})
+    if flips.is_mismatch:
+        return Judgement(flips, flips)
+    largest = others.compare(tolerance).largest_difference
+    return Judgement(flips.model_copy(update={"largest_difference": largest}), flips)
+
+
+def _is_small_flip(expected: Array, actual: Array, tolerance: float) -> bool:
+    if expected.shape != actual.shape:
+        return expected.ndim == actual.ndim and _is_similar_size(expected.size, actual.size)
+    expected = expected.ravel()
+    actual = actual.ravel()
+    if expected.dtype.kind == "O":
+        return all(map(_is_similar_text, expected, actual))
+    is_far = measure_differences(expected, actual) > tolerance * np.nan_to_num(np.abs(expected), posinf=0)
+    return bool(is_far.mean() <= tolerances.MASK_FILES.relative)
+
+
+def _is_similar_text(expected: str, actual: str) -> bool:
+    if len(expected) < _MIN_ENCODED_LENGTH:
+        return expected == actual
+    return _is_similar_size(len(expected), len(actual))
+
+
+def _is_similar_size(expected: int, actual: int) -> bool:
+    return abs(expected - actual) <= _SIZE_SHARE * expected

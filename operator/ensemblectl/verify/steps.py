@@ -1,0 +1,65 @@
+"""Runs the transforms and the members alone on all stored requests, where a replica has time only for the first."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import Manifest
+from ensemble_runtime.commands.replay import ReplayRequest, StepMismatch
+from ensemble_runtime.commands.table import REPLAY
+from ensemble_runtime.compare.requests import RowBatch, StoredRequest
+from ensemble_runtime.compare.samples import Samples
+from ensemble_runtime.config.transforms.base import is_member_output
+from ensemble_runtime.verification.comparison import PairedValues, decode_texts
+from ensemblectl.data.item_rows import describe_chain
+from ensemblectl.host.client import run_runtime_command
+from ensemblectl.local.private_server import OfflineServer
+from ensemblectl.verify.members import find_member_tolerance, remove_transforms, request_members, start_server
+
+
+def check_steps(manifest: Manifest, file: Path, samples: Samples) -> list[StepMismatch]:
+    """Return the steps that differ from the samples in a file."""
+    spec = manifest.ensemble.spec
+    mismatches = replay_transforms(spec, file) if spec.transforms else []
+    if any(not mismatch.reads_clock for mismatch in mismatches):
+        return mismatches
+    with start_server(remove_transforms(manifest)) as server:
+        return [*mismatches, *_check_members(server, samples)]
+
+
+def replay_transforms(spec: EnsembleSpec, file: Path, *, records_results: bool = False) -> list[StepMismatch]:
+    """Run the transforms on the requests of a samples file, in a runtime subprocess; see `ReplayRequest`."""
+    request = ReplayRequest(**dict(describe_chain(spec)), samples=file, records_results=records_results)
+    return list(run_runtime_command(REPLAY, request))
+
+
+def list_row_batches(requests: Sequence[StoredRequest]) -> Iterator[tuple[RowBatch, list[int]]]:
+    """Yield each stored batch, with the position of each row's record among all records."""
+    first_record = 0
+    for request in requests:
+        records = [first_record + item for item in request.list_row_items()]
+        for batch in request.batches:
+            yield batch, records[: batch.rows]
+            records = records[batch.rows :]
+        first_record += request.items
+
+
+def _check_members(server: OfflineServer, samples: Samples) -> Iterator[StepMismatch]:
+    pairs: dict[str, PairedValues] = {}
+    for batch, records in list_row_batches(samples.requests):
+        inputs = {name: decode_texts(values) for name, values in batch.inputs.items()}
+        served = request_members(server.model, inputs)
+        for name in filter(is_member_output, batch.outputs):
+            paired = pairs.setdefault(name, PairedValues(name.partition("@")[0]))
+            for record, expected, actual in zip(records, batch.outputs[name], served[name], strict=True):
+                paired.add(record, expected, actual)
+
+    members = {member.name: member for member in server.spec.members}
+    for name, paired in pairs.items():
+        member = members[name.partition("@")[2]]
+        comparison = paired.compare(find_member_tolerance(server, member))
+        if comparison.is_mismatch:
+            reads_clock = member.name in samples.provenance.clock.members
+            yield StepMismatch.from_comparison(f"member '{member.name}'", comparison, reads_clock=reads_clock)

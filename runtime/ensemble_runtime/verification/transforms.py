@@ -1,0 +1,151 @@
+"""Checks the preprocessing on the stored requests, and the postprocessing on the stored outputs."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+
+from ensemble_runtime.commands.replay import StepMismatch
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.requests import ClockUse, StoredRequest
+from ensemble_runtime.compare.samples import read_samples
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.config.verification import SAMPLES_KEY
+from ensemble_runtime.errors import VerificationError
+from ensemble_runtime.storage.cache import FetchedModel, verified_path
+from ensemble_runtime.transforms.base import InvalidItemError
+from ensemble_runtime.transforms.chain import Chain
+from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors
+from ensemble_runtime.verification.comparison import PairedValues, find_decoding_mismatches, find_feature_mismatches
+from ensemble_runtime.verification.digests import hash_transforms
+from ensemble_runtime.verification.replay import Replay
+
+logger = logging.getLogger(__name__)
+
+REPLICA_REQUESTS = 32
+"""A replica checks only the first requests."""
+
+_RUN_SECONDS = 30.0
+"""No further request starts after this time."""
+_PREPROCESSING = "the preprocessing"
+_REMEDY = (
+    "it may depend on a package's version, a file, the environment or the time; restore those, or remove "
+    "`verification` to serve anyway"
+)
+
+
+class TransformCheck:
+    """Replays requests in the order of their file, and compares each step alone."""
+
+    def __init__(self, chain: Chain, clock: ClockUse) -> None:
+        self._chain = chain
+        self._clock = clock
+        is_saved = isinstance(chain.transforms[0].options, FunctionsOptions)
+        self._last_step = "function 'combine'" if is_saved else "the postprocessing"
+        self._rows = [PairedValues(spec.name) for spec in chain.row_signature.inputs]
+        self._results: dict[str, PairedValues] = {}
+        self._failures: dict[str, StepMismatch] = {}
+        self._next_record = 0
+        self.checked_records = 0
+
+    def add(self, request: StoredRequest) -> None:
+        """Run a request, if its rows are stored and the manifest still allows them."""
+        records = range(self._next_record, self._next_record + request.items)
+        self._next_record = records.stop
+        if not request.batches or not self._is_within_limits(request):
+            return
+        self.checked_records += request.items
+        replay = Replay(self._chain, request)
+        replay.run()
+        if not replay.has_all_rows:
+            self._add_failure(_PREPROCESSING, replay, records, reads_clock=bool(self._clock.inputs))
+            return
+
+        for item, stored, row in zip(request.list_row_items(), replay.stored_rows, replay.rows, strict=True):
+            for paired in self._rows:
+                paired.add(records[item], stored[paired.name], row[paired.name])
+        if replay.error is not None:
+            self._add_failure(self._last_step, replay, records, reads_clock=self._clock.results)
+            return
+
+        for name, values in request.results.items():
+            paired = self._results.setdefault(name, PairedValues(name))
+            for record, expected, actual in zip(records, values, replay.results[name], strict=True):
+                paired.add(record, expected, actual)
+
+    def list_mismatches(self) -> list[StepMismatch]:
+        """Return each step that has failed, and each tensor that differs."""
+        mismatches = list(self._failures.values())
+        takes_files = any(spec.media_types for spec in self._chain.signature.inputs)
+        find = find_decoding_mismatches if takes_files else find_feature_mismatches
+        for paired in self._rows:
+            comparison = paired.compare(tolerances.FP32, find)
+            if comparison.is_mismatch:
+                reads_clock = paired.name in self._clock.inputs
+                mismatches.append(StepMismatch.from_comparison(_PREPROCESSING, comparison, reads_clock=reads_clock))
+        for paired in self._results.values():
+            comparison = paired.compare(tolerances.POSTPROCESSING)
+            if comparison.is_mismatch:
+                reads_clock = self._clock.results
+                mismatches.append(StepMismatch.from_comparison(self._last_step, comparison, reads_clock=reads_clock))
+        return mismatches
+
+    def _add_failure(self, step: str, replay: Replay, records: range, *, reads_clock: bool) -> None:
+        first = StepMismatch(step=step, cause=str(replay.error), records=(), reads_clock=reads_clock)
+        failure = self._failures.get(step, first)
+        self._failures[step] = failure.model_copy(update={"records": (*failure.records, *records)})
+
+    def _is_within_limits(self, request: StoredRequest) -> bool:
+        """`maxLength` or `maxBytes` may have been lowered since the rows were stored."""
+        specs = self._chain.row_signature.inputs
+        try:
+            for batch in request.batches:
+                conform_tensors("samples", batch.inputs, specs, batch.rows)
+                check_row_lengths(batch.inputs, specs)
+        except InvalidItemError:
+            return False
+        return True
+
+
+def check_transforms(chain: Chain, config: RuntimeConfig, files: Mapping[str, FetchedModel]) -> None:
+    """Check the loaded transforms of a version against its samples file, if it has one.
+
+    Raises:
+        VerificationError: A step differs, and does not read the clock.
+    """
+    if config.verification is None:
+        return
+    if SAMPLES_KEY not in files:
+        logger.warning("the transforms are unverified: only a pod that runs a model fetches the samples file")
+        return
+    samples = read_samples(verified_path(files[SAMPLES_KEY]), REPLICA_REQUESTS)
+    if not samples.requests:
+        logger.info("the transforms are unverified: the samples file has no requests")
+        return
+    digests = {key: file.sha256 for key, file in files.items()}
+    if samples.provenance.transforms != hash_transforms(config, digests):
+        logger.warning("the transforms are unverified: their files or settings have changed since the samples")
+        return
+
+    check = TransformCheck(chain, samples.provenance.clock)
+    seconds = min(_RUN_SECONDS, config.serving.startup_timeout_ms / 1000 / 4)
+    deadline = time.monotonic() + seconds
+    for request in samples.requests:
+        check.add(request)
+        if time.monotonic() > deadline:
+            break
+    _report(check)
+
+
+def _report(check: TransformCheck) -> None:
+    mismatches = check.list_mismatches()
+    for mismatch in mismatches:
+        if not mismatch.reads_clock:
+            raise VerificationError(f"{mismatch}; {_REMEDY}")
+        logger.warning("%s", mismatch)
+    if not check.checked_records:
+        logger.warning("the transforms are unverified: the samples file has no rows that fit the manifest")
+    elif not mismatches:
+        logger.info("the transforms match the samples of `verification` in %d records", check.checked_records)
