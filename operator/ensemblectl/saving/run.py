@@ -43,7 +43,7 @@ from ensemblectl.saving.remedies import verify_draft
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
 from ensemblectl.saving.sample import Sample, read_sample
-from ensemblectl.saving.samples import build_samples
+from ensemblectl.saving.samples import build_samples, list_unchecked_steps
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
 from ensemblectl.saving.writers.stored import StoredMember
@@ -126,8 +126,7 @@ def save(
             cases = list_cases(plain, signature, setup, len(runs))
             spec = writer.write_spec(stored, cases, explanation, warnings)
             samples = writer.write_manifest(spec, cases)
-            if not samples.batches:
-                warnings.append("replicas will not check the members, whose rows are empty or too large to store")
+            warnings += list_unchecked_steps(samples)
         except (ValidationError, ManifestError) as error:
             raise SaveError(f"the ensemble exceeds what a manifest can declare: {error}") from error
         drift = measure_drift(plain, signature, setup, own_outputs, warnings)

@@ -40,6 +40,15 @@ def build_samples(spec: EnsembleSpec, requests: Sequence[StoredRequest], clock: 
     )
 
 
+def list_unchecked_steps(samples: Samples) -> list[str]:
+    """Return a warning if the values of some step could not be stored."""
+    if not any(request.batches for request in samples.requests):
+        return ["replicas will not check any step, because the members' rows are too large to store"]
+    if not samples.batches:
+        return ["replicas will not check the members, whose rows are empty or too large to store"]
+    return []
+
+
 def _use_records_as_rows(request: StoredRequest) -> StoredRequest:
     return replace(request, batches=[replace(batch, inputs=request.inputs) for batch in request.batches])
 

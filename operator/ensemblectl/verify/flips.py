@@ -44,7 +44,7 @@ def judge_flips(paired: PairedValues, tolerance: Tolerance, checked: Collection[
     for record, expected, actual in zip(paired.records, paired.expected, paired.actual, strict=True):
         if record not in flipped:
             others.add(record, expected, actual)
-        elif not _is_small_flip(expected, actual, tolerance.relative):
+        elif not checked or not _is_small_flip(expected, actual, tolerance.relative):
             large.append(record)
 
     allowed = allow_decisions(tolerance).count_allowed_outliers(flips.rows)

@@ -16,6 +16,7 @@ from ensemble_runtime.compare.requests import RowBatch, StoredRequest
 from ensemble_runtime.compare.samples import MAX_BYTES, Samples, read_samples, write_samples
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import is_batched
+from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.verification.comparison import decode_texts
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.item_rows import write_items
@@ -41,20 +42,29 @@ def record_requests(spec: EnsembleSpec, server: ServedModel, items: Arrays) -> S
         server: The same without them. Its precision does not matter, because the results follow from its outputs.
         items: Validated inputs of the request signature.
     """
-    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
-        requests = _limit_size(_collect_requests(spec, server, items, Path(folder)), _MAX_REQUEST_BYTES)
-        if not requests:
-            _note_size()
-            return None
-        file = Path(folder, "samples.npz")
-        write_samples(file, Samples({}, (), requests=requests))
-        for mismatch in replay_transforms(spec, file, records_results=True):
-            note(
-                f"replicas will not check the transforms, because {mismatch.step} cannot be replayed "
-                f"({mismatch.cause}); it may be random, or its rows may be too many or depend on the outputs"
-            )
-            return None
-        recorded = read_samples(file)
+    try:
+        with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
+            return _record(spec, server, items, Path(folder))
+    except EnsembleError as error:  # the members and the rule can still be checked
+        note(f"replicas will not check the transforms: {error}")
+        return None
+
+
+def _record(spec: EnsembleSpec, server: ServedModel, items: Arrays, folder: Path) -> Samples | None:
+    requests = _limit_size(_collect_requests(spec, server, items, folder), _MAX_REQUEST_BYTES)
+    if not requests:
+        _note_size()
+        return None
+    file = folder / "samples.npz"
+    write_samples(file, Samples({}, (), requests=requests))
+    mismatches = replay_transforms(spec, file, records_results=True)
+    if mismatches:
+        note(
+            f"replicas will not check the transforms, because {mismatches[0].step} cannot be replayed "
+            f"({mismatches[0].cause}); it may be random, or its rows may be too many or depend on the outputs"
+        )
+        return None
+    recorded = read_samples(file)
     if recorded.provenance.clock.results:
         note("the transforms read the clock, so a replica whose transforms differ will only log a warning")
     return recorded

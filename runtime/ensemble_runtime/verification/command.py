@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
@@ -18,6 +19,9 @@ from ensemble_runtime.verification.digests import hash_transforms
 from ensemble_runtime.verification.replay import Replay
 from ensemble_runtime.verification.transforms import TransformCheck
 
+_REPETITIONS = 16
+"""A random flip with a probability of one half goes unnoticed once in 65,000 recordings."""
+
 
 def replay_requests(request: ReplayRequest, cache: Path) -> Iterator[StepMismatch]:
     """Yield the mismatches. After a recording, they show that the transforms do not repeat their own results.
@@ -30,17 +34,23 @@ def replay_requests(request: ReplayRequest, cache: Path) -> Iterator[StepMismatc
         write_samples(request.samples, _record(request, files))
     samples = read_samples(request.samples)
     check = TransformCheck(load_chain(request, files), samples.provenance.clock)
-    for stored in samples.requests:
+    requests = list(samples.requests)
+    if request.records_results and _runs_code(request):
+        requests *= math.ceil(_REPETITIONS / len(requests))
+    for stored in requests:
         check.add(stored)
     yield from check.list_mismatches()
+
+
+def _runs_code(request: ReplayRequest) -> bool:
+    return any(transform.parse_options().runs_code for transform in request.transforms)
 
 
 def _record(request: ReplayRequest, files: Mapping[str, FetchedModel]) -> Samples:
     samples = read_samples(request.samples)
     watch = ClockWatch()
-    runs_code = any(transform.parse_options().runs_code for transform in request.transforms)
     # A transform may read the date once, when it is loaded.
-    with watch.observe(ignores_packages=True) if runs_code else nullcontext():
+    with watch.observe(ignores_packages=True) if _runs_code(request) else nullcontext():
         chain = load_chain(request, files)
     Replay(chain, samples.requests[0]).run()  # lazy imports must not count as the transform's code
     with watch.observe():

@@ -28,6 +28,8 @@ class Replay:
         self.results: Tensors = {}
         """What the postprocessing has returned, with a batch axis."""
         self.error: str | None = None
+        self.lacks_dependency = False
+        """Whether `error` is about a package or a file, and therefore not about this request."""
 
     @property
     def has_all_rows(self) -> bool:
@@ -40,6 +42,7 @@ class Replay:
             self.results = self._compute_results()
         except (InvalidItemError, TransformError) as error:
             self.error = str(error)
+            self.lacks_dependency = isinstance(error.__cause__, ImportError | OSError)
             return
         if not self.has_all_rows:
             self.error = f"got {len(self.rows)} rows, expected {len(self.stored_rows)}"

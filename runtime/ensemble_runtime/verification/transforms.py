@@ -46,7 +46,7 @@ class TransformCheck:
         self._last_step = "function 'combine'" if is_saved else "the postprocessing"
         self._rows = [PairedValues(spec.name) for spec in chain.row_signature.inputs]
         self._results: dict[str, PairedValues] = {}
-        self._failures: dict[str, StepMismatch] = {}
+        self._failures: dict[tuple[str, bool], StepMismatch] = {}
         self._next_record = 0
         self.checked_records = 0
 
@@ -93,9 +93,11 @@ class TransformCheck:
         return mismatches
 
     def _add_failure(self, step: str, replay: Replay, records: range, *, reads_clock: bool) -> None:
+        # Code that reads the clock may reject a stored record as too old.
+        reads_clock = reads_clock and not replay.lacks_dependency
         first = StepMismatch(step=step, cause=str(replay.error), records=(), reads_clock=reads_clock)
-        failure = self._failures.get(step, first)
-        self._failures[step] = failure.model_copy(update={"records": (*failure.records, *records)})
+        failure = self._failures.get((step, reads_clock), first)
+        self._failures[step, reads_clock] = failure.model_copy(update={"records": (*failure.records, *records)})
 
     def _is_within_limits(self, request: StoredRequest) -> bool:
         """`maxLength` or `maxBytes` may have been lowered since the rows were stored."""
