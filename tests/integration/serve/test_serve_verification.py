@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import urllib.request
+from dataclasses import replace
 
 import numpy as np
 import onnx
@@ -14,11 +15,12 @@ import psutil
 import pytest
 from onnx import numpy_helper
 
-from ensemble_runtime.compare.samples import SampleBatch, Samples, write_samples
+from ensemble_runtime.compare.samples import SampleBatch, Samples, read_samples, write_samples
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import DigestMismatchError, VerificationError
+from ensemble_runtime.verification.digests import hash_rule
 from support import faulty_engines
 from support.gpu.real_provider import environment
 from support.gpu.stub_libraries import FAULTY_KERNEL, UUID
@@ -296,3 +298,41 @@ def test_partitioned_member_is_checked_and_falls_back_to_the_whole_model(ensembl
 
     assert ensemble.fail_to_start().startswith("member 'a' on d0 ")
     assert "demoted engine 'onnx.partition.split'" in ensemble.server.log.read_text()
+
+
+def store_combined(ensemble, combined):
+    config = RuntimeConfig(**ensemble.document)
+    path = ensemble.store_samples(a=0, b=1)
+    samples = read_samples(path)
+    batches = [replace(samples.batches[0], combined={"y": combined})]
+    rule = hash_rule(config, config.combination.model and config.combination.model.sha256)
+    ensemble.document["verification"]["sha256"] = write_samples(path, replace(samples, batches=batches, rule=rule))
+
+
+def test_stacking_model_is_checked_on_the_stored_outputs(ensemble):
+    graph = """<ir_version: 8, opset_import: ["": 17]> g (float[n,6] x) => (float[n,3] y) {
+        a, b = Split<axis = 1>(x)
+        y = Sub(a, b)
+    }"""
+    path = ensemble.folder / "stacking.onnx"
+    onnx.save(onnx.parser.parse_model(graph), path)
+    model = {"uri": path.as_uri(), "format": "ONNX", "sha256": hashlib.sha256(path.read_bytes()).hexdigest()}
+    ensemble.document["combination"] |= {"rule": "Stacking", "model": model}
+
+    store_combined(ensemble, predict(1) - predict(0))
+    assert "the rule Stacking does not match" in ensemble.fail_to_start()
+
+    store_combined(ensemble, predict(0) - predict(1))
+    ensemble.start()
+    ensemble.server.until(lambda: "the rule reproduces" in ensemble.server.log.read_text())
+
+
+def test_changed_rule_serves_unverified(ensemble):
+    store_combined(ensemble, (predict(0) + predict(1)) / 2)
+    ensemble.document["combination"]["rule"] = "WeightedMean"
+    ensemble.document["members"][0]["weight"] = 3
+
+    ensemble.start()
+
+    ensemble.server.until(lambda: '"message": "ready"' in ensemble.server.log.read_text())
+    assert "the rule is unverified" in ensemble.server.log.read_text()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import zipfile
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from hypothesis.extra import numpy as arrays
 
 from ensemble_runtime.compare import samples as module
 from ensemble_runtime.compare.member_digests import MemberDigests
+from ensemble_runtime.compare.requests import ClockUse, Provenance, RowBatch, StoredRequest
 from ensemble_runtime.compare.samples import MAX_ROWS, SampleBatch, Samples, read_samples, write_samples
 from ensemble_runtime.compare.subsets import MAX_VALUES, spread_positions, take_subset
 from ensemble_runtime.errors import ManifestError
@@ -31,8 +33,8 @@ def path(tmp_path_factory):
     return tmp_path_factory.mktemp("samples") / "samples.npz"
 
 
-def replace_entry(path, name, change):
-    write_samples(path, make_samples(np.ones((2, 3))))
+def replace_entry(path, name, change, samples=None):
+    write_samples(path, samples or make_samples(np.ones((2, 3))))
     with zipfile.ZipFile(path) as archive:
         entries = {entry: archive.read(entry) for entry in archive.namelist()}
     entries[name] = change(entries[name])
@@ -151,3 +153,44 @@ def test_subset_covers_every_class_and_plane(shape):
     indices = np.unravel_index(spread_positions(int(np.prod(shape)), MAX_VALUES), shape)
 
     assert [len(np.unique(axis)) for axis in indices] == list(shape)
+
+
+def add_requests(path, width=3):
+    rows = RowBatch({"x": np.ones((2, width))}, {"y@a": np.zeros((2, 0))})
+    request = StoredRequest({"file": np.ones((1, 5), np.uint8)}, {"label": np.array(["né"], object)}, [rows])
+    provenance = Provenance("t", "e", ClockUse(inputs=("x",)))
+    write_samples(path, replace(make_samples(np.ones((2, 3))), requests=[request] * 3, provenance=provenance))
+    return provenance
+
+
+def test_requests_keep_the_version_that_earlier_runtimes_read(path):
+    provenance = add_requests(path)
+
+    samples = read_samples(path, max_requests=2)
+
+    assert [request.results["label"].tolist() for request in samples.requests] == [["né".encode()]] * 2
+    assert samples.requests[0].list_row_items() == [0, 0]
+    assert samples.provenance == provenance
+    assert read_header(path)["version"] == 1
+
+
+def test_large_requests_have_a_version_and_a_limit_of_their_own(path, monkeypatch):
+    monkeypatch.setattr(module, "MAX_BYTES", 10**5)
+    add_requests(path, width=10**4)
+    assert read_header(path)["version"] == 3
+    assert len(read_samples(path).requests) == 3
+
+    monkeypatch.setattr(module, "MAX_FILE_BYTES", 2 * 10**5)
+    with pytest.raises(ManifestError, match="at most 200,000"):
+        read_samples(path)
+
+
+@pytest.mark.parametrize(("values", "cause"), [([{}], "allow_pickle"), ([1, 2], "same number of rows")])
+def test_invalid_request_is_rejected(path, values, cause):
+    add_requests(path)
+    content = io.BytesIO()
+    np.save(content, np.array(values), allow_pickle=True)
+    replace_entry(path, "requests/0.npy", lambda _: content.getvalue(), read_samples(path))
+
+    with pytest.raises(ManifestError, match=cause):
+        read_samples(path)

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
+
+import pytest
 
 from ensemble_operator.manifests.replica import build_pod_configs, build_replica_objects
 from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.verification import hash_member
+from ensemble_runtime.verification.digests import hash_rule, hash_transforms
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
 SHA = "e" * 64
@@ -66,3 +72,34 @@ def test_new_samples_are_a_new_revision():
     specs = [make_ensemble(verification={"uri": "pvc://data/x", "sha256": digit * 64}).spec for digit in "12"]
 
     assert len({hash_pod_revision(spec, DIGESTS) for spec in (*specs, make_ensemble().spec)}) == 3
+
+
+def make_saved_ensemble():
+    transform = {
+        "type": "Functions",
+        "allowCode": True,
+        "files": {"functions": {"uri": "pvc://models/functions.zip", "sha256": SHA}},
+        "options": {"inputs": [{"name": "record", "datatype": "FP32", "shape": [2]}]},
+    }
+    verification = {"uri": "s3://private/samples.npz", "sha256": SHA, "secretName": "samples"}
+    return make_ensemble(transforms=[transform], verification=verification)
+
+
+@pytest.mark.parametrize(("release", "gets_samples"), [(6, False), (7, True)])
+def test_saved_functions_are_profiled_on_the_samples_if_the_runtime_can(release, gets_samples):
+    settings = replace(SETTINGS, runtime_release=release)
+
+    config_map, pod = build_transform_profiling_objects(make_saved_ensemble(), UID, settings)
+
+    assert ("verification" in json.loads(config_map["data"]["request.json"])) == gets_samples
+    assert ('"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))) == gets_samples
+
+
+def test_head_has_the_digests_of_the_manifests_rule_and_transforms():
+    ensemble = make_saved_ensemble()
+    objects = build_replica_objects(ensemble, UID, 0, PLAN, DIGESTS, SETTINGS)
+    configs = [RuntimeConfig.model_validate_json(x["data"]["config.json"]) for x in objects if x["kind"] == "ConfigMap"]
+    (head,) = [expand_config(config) for config in configs if config.shard is None]
+
+    assert hash_rule(head) == hash_rule(ensemble.spec)
+    assert hash_transforms(head) == hash_transforms(ensemble.spec)
