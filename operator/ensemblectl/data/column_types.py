@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import datetime
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
@@ -12,6 +11,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.tables.csv_tables import CsvReader
 from ensemble_runtime.tables.parsing import MISSING_VALUES, Warn, ignore_warning, parse_number
+from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
 from ensemblectl.data.readers.arrow_tables import ArrowReader
 from ensemblectl.data.readers.formats import TextFormat
 from ensemblectl.data.readers.partitions import PartitionedReader
@@ -22,10 +22,9 @@ _TIMESTAMP = re.compile(r"\d{4}-\d{2}-\d{2}([T ]\d{2}:\d{2}(:\d{2}([.,]\d+)?)?(Z
 _OTHER_DATE = re.compile(
     r"\d{1,4}([./-])\d{1,2}\1\d{2,4}|(\d{1,2}[ -][A-Za-z]{3,9}|[A-Za-z]{3,9} \d{1,2}),?[ -]\d{2,4}"
 )
-_NUMBER_TYPES = {"f": ColumnType.FLOAT, "i": ColumnType.INTEGER, "u": ColumnType.INTEGER, "b": ColumnType.BOOLEAN}
 
 
-class TypedColumn(NamedTuple):
+class FileColumn(NamedTuple):
     """A column as in a `Batch`, and its type. The type is None for lists, objects and other unusable values."""
 
     values: NDArray[Any]
@@ -34,7 +33,7 @@ class TypedColumn(NamedTuple):
     """Whether the format has a null of its own, so that a word such as None is a value."""
 
 
-def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn: Warn) -> dict[str, TypedColumn]:
+def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn: Warn) -> dict[str, FileColumn]:
     """Read all columns. Parquet states their types; in other formats, they are inferred from the values.
 
     Raises:
@@ -51,7 +50,7 @@ def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn:
         if column_type is ColumnType.STRING and name not in strings:
             _warn_of_doubtful_text(name, values.tolist(), warn)
         is_category = name in categories and column_type in (ColumnType.STRING, ColumnType.INTEGER, ColumnType.FLOAT)
-        typed[name] = TypedColumn(
+        typed[name] = FileColumn(
             values, ColumnType.CATEGORY if is_category else column_type, not isinstance(file_reader, CsvReader)
         )
     return typed
@@ -77,14 +76,17 @@ def _holds_strings(kind: Any) -> bool:
 def _infer_type(values: NDArray[Any]) -> ColumnType | None:
     if values.ndim != 1:
         return None
-    if values.dtype.kind == "M":
-        return ColumnType.DATE if values.dtype == "datetime64[D]" else ColumnType.TIMESTAMP
     if values.dtype.kind not in "OU":
-        return _NUMBER_TYPES.get(values.dtype.kind)
+        return find_type_of_dtype(values.dtype)
     present = [value for value in values.tolist() if value is not None]
-    if all(isinstance(value, datetime) for value in present):
+    try:
+        column_type = infer_type_of_values(present)
+    except ColumnTypeError:
+        return None
+    # Readers give numbers and dates a dtype if any holds them. Timestamps with an offset stay objects, even as nulls.
+    if column_type in (None, ColumnType.TIMESTAMP):
         return ColumnType.TIMESTAMP
-    if not all(isinstance(value, str) for value in present):
+    if column_type is not ColumnType.STRING:
         return None
     return _infer_text_type({text for text in present if text.lower() not in MISSING_VALUES})
 

@@ -22,7 +22,7 @@ from ensemble_runtime.util.installation import suggest_extras
 from ensemblectl.client.files import to_object_array
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.results import list_rows
-from ensemblectl.data.column_types import TypedColumn, read_typed_columns
+from ensemblectl.data.column_types import FileColumn, read_typed_columns
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.listing import list_files
 from ensemblectl.data.readers.formats import TextFormat as TextFormat
@@ -68,7 +68,7 @@ def read_rows(
     return read_all_columns(sources, is_text, text_format, cache(note))
 
 
-def read_typed_rows(file: Path, text_format: TextFormat = _DETECTED) -> dict[str, TypedColumn]:
+def read_typed_rows(file: Path, text_format: TextFormat = _DETECTED) -> dict[str, FileColumn]:
     """Read all columns of a table with their types; see `read_rows`.
 
     Raises:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -17,13 +18,15 @@ from ensemble_runtime.functions.layout import Column, Form, Leaf, Value
 from ensemble_runtime.functions.structures import find_form, list_leaf_paths, to_array
 from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemble_runtime.transforms.base import Array, Tensors
+from ensemblectl.authoring.columns import EXAMPLE_ROWS, TypedColumn, choose_max_bytes
 from ensemblectl.saving.columns import (
     assign_tensors,
-    declare_columns,
     declare_infinity,
+    declare_table,
     describe_column,
     find_datatype,
     merge_shapes,
+    to_typed_column,
 )
 from ensemblectl.saving.definition import Definition, Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
@@ -32,12 +35,10 @@ from ensemblectl.saving.writers.tabular import list_category_columns
 
 _CATEGORIES_SUFFIX = "categories"
 """Ends the name of a tensor with short texts. Every row reserves the limit of each text, so they are kept apart."""
-_MIN_CATEGORY_BYTES = 256
 _MIN_LENGTHS = {1: 1024, 2: 512}
 """The least limit of a row's variable axes, by their number. Every row reserves the memory for it."""
 _MIN_VOLUME_LENGTH = 128
 _MAX_EXAMPLE_WIDTH = 1024
-_EXAMPLE_ROWS = 3
 _EXAMPLE_CHARACTERS = 64
 
 
@@ -139,7 +140,8 @@ def declare_arguments(
         for name in leaf.tensors:
             arrays = [tensors[name] for tensors in rows]
             if leaf.columns:
-                fields = declare_columns(tables[name], _choose_text_limit(name, arrays))
+                columns = [_measure_column(column, arrays) for column in tables[name]]
+                fields = declare_table(name, columns, choose_max_bytes(columns))
             else:
                 is_converted = float_dtype is not None and np.dtype(leaf.dtype).kind == "f"
                 datatype, _ = find_datatype(name, [np.zeros(1, float_dtype)] if is_converted else arrays)
@@ -153,11 +155,18 @@ def declare_arguments(
     return specs
 
 
-def _choose_text_limit(name: str, arrays: Sequence[Array]) -> int:
-    if not name.endswith(_CATEGORIES_SUFFIX):
-        return MAX_PADDED_TEXT_BYTES
-    longest = max(len(text.encode()) for values in arrays for text in values.flat)
-    return min(MAX_PADDED_TEXT_BYTES, max(_MIN_CATEGORY_BYTES, round_up(4 * longest)))
+def _measure_column(column: Column, arrays: Sequence[Array]) -> TypedColumn:
+    """Return a column with the length of its strings. `arrays` are the values of its tensor in each run."""
+    typed = to_typed_column(column)
+    if column.type is not ColumnType.TEXT:
+        return typed
+    if not column.tensor.endswith(_CATEGORIES_SUFFIX):
+        return replace(typed, is_free_text=True)
+    strings = set(map(str, column.categories or ()))
+    for values in arrays:
+        strings.update(values[..., column.position].flat)
+    longest = max(len(string.encode()) for string in strings)
+    return replace(typed, longest=round_up(2 * longest))  # the sample may lack the longest category
 
 
 def _choose_examples(arrays: Sequence[Array], datatype: Datatype) -> tuple[str, ...]:
@@ -166,12 +175,12 @@ def _choose_examples(arrays: Sequence[Array], datatype: Datatype) -> tuple[str, 
     columns = []
     for values in table.T.tolist():
         present = [value for value in values if value == value and value not in (NULL_TEXT, math.inf, -math.inf)]
-        distinct = list(dict.fromkeys(present))[:_EXAMPLE_ROWS]
+        distinct = list(dict.fromkeys(present))[:EXAMPLE_ROWS]
         if datatype is Datatype.BYTES:
             spelled = [text[:_EXAMPLE_CHARACTERS] for text in distinct]
         else:
             spelled = [repr(float(value)) if datatype.fractions else str(int(value)) for value in distinct]
-        columns.append(((spelled or [""]) * _EXAMPLE_ROWS)[:_EXAMPLE_ROWS])
+        columns.append(((spelled or [""]) * EXAMPLE_ROWS)[:EXAMPLE_ROWS])
     return tuple(value for row in zip(*columns, strict=True) for value in row)
 
 

@@ -1,11 +1,11 @@
-"""Infers the types of columns and arrays from their values, and declares the tensors that hold them."""
+"""Records the dtypes of columns and arrays, which the server restores, and assigns them to tensors."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import date, datetime, timezone
+from datetime import timezone
 from typing import Any, Literal
 
 import numpy as np
@@ -14,6 +14,8 @@ import pandas
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.functions.columns import NUMBERS_SUFFIX
 from ensemble_runtime.functions.layout import Column
+from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
+from ensemblectl.authoring.columns import TypedColumn, declare_columns
 from ensemblectl.saving.errors import SaveError
 
 SPELLED_SUFFIX = "values"
@@ -23,21 +25,6 @@ SPELLED_BYTES = 64
 _Null = Literal["None", "NaN", "NA", "NaT"]
 _LARGE_INTEGER = 2**40
 """A column with such a value holds identifiers, which FP64 may round."""
-_TYPES: Sequence[tuple[type | Any, ColumnType]] = (
-    (bool | np.bool_, ColumnType.BOOLEAN),
-    (int | np.integer, ColumnType.INTEGER),
-    (float | np.floating, ColumnType.FLOAT),
-    (str, ColumnType.TEXT),
-    (datetime | np.datetime64, ColumnType.TIMESTAMP),
-    (date, ColumnType.DATE),
-)
-_TYPES_OF_KIND = {
-    "b": ColumnType.BOOLEAN,
-    "i": ColumnType.INTEGER,
-    "u": ColumnType.INTEGER,
-    "f": ColumnType.FLOAT,
-    "M": ColumnType.TIMESTAMP,
-}
 _DATATYPES = {np.dtype(each.numpy): each for each in Datatype if each not in (Datatype.BYTES, Datatype.BF16)}
 
 
@@ -97,20 +84,12 @@ def _choose_suffix(column_type: ColumnType, values: Sequence[Any]) -> str:
 
 
 def _infer_type(place: str, values: Iterable[Any], dtype: Any) -> ColumnType:
-    types = set()
-    for value_type in set(map(type, values)):
-        column_type = next((own for base, own in _TYPES if issubclass(value_type, base)), None)
-        if column_type is None or issubclass(value_type, np.timedelta64):
-            raise SaveError(
-                f"{place} holds a {value_type.__name__}, expected numbers, Booleans, strings or dates, and in `data` "
-                "also arrays, or a pathlib.Path for each file"
-            )
-        types.add(column_type)
-    if len(types) > 1 and not any(column_type.needs_text for column_type in types):
-        return ColumnType.FLOAT if ColumnType.FLOAT in types else ColumnType.INTEGER
-    if len(types) > 1:
-        raise SaveError(f"{place} mixes the types {' and '.join(sorted(types))}; convert it to one, as `astype` does")
-    return types.pop() if types else _TYPES_OF_KIND.get(dtype.kind, ColumnType.TEXT)
+    try:
+        # The user's code can distinguish the empty string from null, so strings are Text.
+        column_type = infer_type_of_values(values, ColumnType.TEXT)
+    except ColumnTypeError as error:
+        raise SaveError(f"{place} {error}") from None
+    return column_type or find_type_of_dtype(dtype) or ColumnType.TEXT
 
 
 def assign_tensors(columns: Iterable[Column], name_tensor: Callable[[Column], str]) -> tuple[Column, ...]:
@@ -125,18 +104,17 @@ def assign_tensors(columns: Iterable[Column], name_tensor: Callable[[Column], st
     return tuple(assigned)
 
 
-def declare_columns(columns: Sequence[Column], max_text_bytes: int) -> dict[str, Any]:
+def to_typed_column(column: Column) -> TypedColumn:
+    """Return what a manifest needs to know about a column, apart from the facts that only its values show."""
+    return TypedColumn(str(column.name), column.type, is_text=not column.tensor.endswith(NUMBERS_SUFFIX))
+
+
+def declare_table(name: str, columns: Sequence[TypedColumn], max_text_bytes: int) -> dict[str, Any]:
     """Return the fields of the tensor that holds these columns."""
-    name = columns[0].tensor
-    fields: dict[str, Any] = {
-        "name": name,
-        "datatype": Datatype.FP64 if name.endswith(NUMBERS_SUFFIX) else Datatype.BYTES,
-        "shape": (len(columns),),
-        "columns": tuple(str(column.name) for column in columns),
-        "column_types": tuple(column.type for column in columns),
-    }
-    if fields["datatype"] is Datatype.BYTES:
-        fields["max_bytes"] = SPELLED_BYTES if name.endswith(SPELLED_SUFFIX) else max_text_bytes
+    fields = {"name": name, "datatype": Datatype.FP64, "shape": (len(columns),), **declare_columns(columns)}
+    if columns[0].is_text:
+        fields["datatype"] = Datatype.BYTES
+        fields["maxBytes"] = SPELLED_BYTES if name.endswith(SPELLED_SUFFIX) else max_text_bytes
     return fields
 
 

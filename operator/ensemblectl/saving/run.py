@@ -33,6 +33,7 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES, draft_folder
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
+from ensemblectl.saving.null_words import add_literal_values
 from ensemblectl.saving.nulls import choose_nulls
 from ensemblectl.saving.pickling import pickle_objects
 from ensemblectl.saving.plain import PlainEnsemble, Run
@@ -117,6 +118,7 @@ def save(
         try:
             probes = run_probes(plain, sample, record, Path(scratch), has_dtypes=hasattr(data, "dtypes"))
             signature = derive_signature(plain, record, runs, probes, warnings)
+            signature = add_literal_values(signature, data)
             setup = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
             clock = find_clock_use(plain, signature, runs, warnings)
             name = to_object_name(destination.resolve().name, "ensemble")

@@ -23,12 +23,13 @@ from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import (
     assign_tensors,
-    declare_columns,
     declare_infinity,
+    declare_table,
     describe_column,
     find_datatype,
     identify_null,
     merge_shapes,
+    to_typed_column,
 )
 from ensemblectl.saving.errors import SaveError
 
@@ -245,7 +246,8 @@ def _declare_tables(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]
         columns = [_allow_fractions(column, samples) for column in columns]
         floats = [column.name for column in columns if column.type is ColumnType.FLOAT]
         arrays = [sample.frame[floats].to_numpy(np.float64, na_value=np.nan) for sample in samples if floats]
-        fields = declare_columns(columns, UNLIMITED) | declare_infinity(arrays)
+        typed = list(map(to_typed_column, columns))
+        fields = declare_table(columns[0].tensor, typed, UNLIMITED) | declare_infinity(arrays)
         if index > 0 and not layout.leaves:  # the first input takes the remaining positions
             fields["positions"] = tuple(layout.names.index(column.name) for column in columns)
         specs.append(ItemSpec(**fields))

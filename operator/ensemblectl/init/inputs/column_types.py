@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import DataError, ModelInvalidError
-from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.parsing import NULL_WORDS
 from ensemble_runtime.tables.xgboost_categories import complete_names, list_stored_names
+from ensemblectl.authoring.columns import TypedColumn, is_category_use
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.evidence import InspectedModel, Names
 from ensemblectl.messages import format_names
@@ -48,32 +48,10 @@ class ColumnUse:
         """Whether the model cannot take text."""
         return not self.column.is_text and self.column.use not in (FeatureUse.HASHED, FeatureUse.UNUSED)
 
-
-@dataclass(frozen=True)
-class TypedColumn:
-    """A column of the ensemble's inputs."""
-
-    name: str
-    type: ColumnType
-    is_text: bool
-    """Whether it is in a BYTES input."""
-    needs_float64: bool = False
-    is_free_text: bool = False
-    longest: int = 0
-    """The size in bytes of the longest value that is expected."""
-    examples: Names = ()
-    """Empty if any value of the type is valid."""
-    is_from_sample: bool = False
-    """Whether the examples are the user's data, and not categories that a model records."""
-    is_guess: bool = False
-    literal_values: Names = ()
-
-    def get_example(self, row: int) -> str:
-        """Return a valid value."""
-        defaults = ("1", "0") if self.type is ColumnType.BOOLEAN else DEFAULT_EXAMPLES[self.type]
-        is_numeric_category = self.type is ColumnType.CATEGORY and not self.is_text
-        examples = self.examples or (DEFAULT_EXAMPLES[ColumnType.INTEGER] if is_numeric_category else defaults)
-        return examples[row % len(examples)]
+    @property
+    def is_tokenized(self) -> bool:
+        """Whether the model splits the column's strings into words."""
+        return self.column.use is FeatureUse.TEXT or self.column.is_free_text
 
 
 def name_categories(
@@ -316,11 +294,30 @@ def _decide_encoding(column: TypedColumn, uses: Sequence[ColumnUse], data: Sampl
         is_open = any(use.column.use is not FeatureUse.UNUSED and not use.column.categories for use in uses)
         if data is not None and not data.is_numeric:
             longest = max(longest, data.largest * (_SAMPLE_HEADROOM if is_open else 1))
-        is_free_text = any(use.column.use is FeatureUse.TEXT or use.column.is_free_text for use in uses)
+        is_free_text = any(use.is_tokenized for use in uses)
+        if may_hold_any_string(column, uses) and _suggests_free_text(uses, data):
+            is_free_text = True
         return replace(column, longest=longest, is_free_text=is_free_text)
     if column.type not in (ColumnType.INTEGER, ColumnType.CATEGORY):
         return column
     return _decide_integer_encoding(column, uses, known, data)
+
+
+def may_hold_any_string(column: TypedColumn, uses: Sequence[ColumnUse]) -> bool:
+    """Return whether the user's own code reads a column of strings, and no model lists their values."""
+    if column.type is not ColumnType.STRING:
+        return False
+    if any(use.column.categories for use in uses):
+        return False
+    return not all(is_category_use(use.column.use) for use in uses)
+
+
+def _suggests_free_text(uses: Sequence[ColumnUse], data: SampleColumn | None) -> bool:
+    """Return whether no string of the sample's first rows repeats, or without a sample, a class declares a String."""
+    if data is None:
+        return any(use.model.signature.class_name is not None for use in uses)
+    strings = list(filter(None, data.values))
+    return len(set(strings)) == len(strings)
 
 
 def _decide_integer_encoding(

@@ -13,6 +13,7 @@ from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.column_values import ColumnValueError, convert_column, convert_untyped_texts
 from ensemble_runtime.tables.columns import is_text_column
+from ensemblectl.authoring.column_types import find_type_of_dtype
 
 _ROWS = 32
 """The rows on which the models are tried."""
@@ -20,7 +21,6 @@ _MAX_CHECKED_ROWS = 10_000
 """The rows whose strings are checked for numbers."""
 _MAX_CATEGORIES = 4096
 """A numeric column with more distinct values is not taken for a `category`."""
-_TYPE_OF_KIND = {"i": ColumnType.INTEGER, "u": ColumnType.INTEGER, "f": ColumnType.FLOAT}
 
 
 def describe_column(
@@ -28,7 +28,7 @@ def describe_column(
 ) -> SampleColumn:
     """Describe a column as the reader has parsed it. One without a type, such as a nested object, has no values."""
     is_category = found_type is ColumnType.CATEGORY
-    column_type = _TYPE_OF_KIND.get(values.dtype.kind) if is_category else found_type
+    column_type = find_type_of_dtype(values.dtype) if is_category else found_type
     column_type = column_type or ColumnType.STRING
     spelled = [_spell_value(name, values[row : row + 1], column_type) for row in range(min(len(values), _ROWS))]
     cells = convert_untyped_texts(name, values[:_ROWS]).tolist() if found_type else spelled

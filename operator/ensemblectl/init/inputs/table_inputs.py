@@ -11,20 +11,14 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.tables.columns import find_columns, match_columns
+from ensemblectl.authoring.columns import CATEGORY_BYTES, TypedColumn, choose_max_bytes, declare_columns, list_examples
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.evidence import Hints, InspectedModel, Names, most_common
 from ensemblectl.init.inputs.column_names import ColumnNames, list_features
-from ensemblectl.init.inputs.column_types import ColumnUse, TypedColumn, decide_column, name_categories
+from ensemblectl.init.inputs.column_types import ColumnUse, decide_column, may_hold_any_string, name_categories
 from ensemblectl.init.inputs.null_words import choose_literal_values
 from ensemblectl.init.tensors import EnsembleTensor, InferredInputs, merge_tensors, with_fields
 from ensemblectl.messages import format_names
-
-_CATEGORY_BYTES = 256
-_HEADROOM = 2
-"""Later values may be this many times as long as the longest known one."""
-_MAX_TEXT_BYTES = 2**24
-_MAX_EXAMPLES = 65536
-_EXAMPLE_ROWS = 3
 
 
 def build_table_inputs(
@@ -36,17 +30,21 @@ def build_table_inputs(
         EnsembleError: The models disagree about a column.
     """
     columns = []
+    limited = []
     categories: dict[str, dict[str, Names]] = defaultdict(dict)
     for name, uses in _collect_uses(models, names.per_model).items():
         data = hints.table.get(name)
         uses = name_categories(name, uses, data, decisions)
         column = decide_column(name, uses, data, decisions)
         columns.append(replace(column, literal_values=choose_literal_values(column, uses, data, decisions)))
+        if may_hold_any_string(column, uses) and not column.is_long:
+            limited.append(name)
         for use in uses:
             if use.listed_categories:
                 categories[use.model.file][name] = use.listed_categories
     tensors = _add_positions(_build_tensors(models, columns), columns, names.per_model)
     _report_columns(tensors, columns, names.evidence, decisions)
+    _report_limited_strings(limited, decisions)
     order = tuple(name for _, own in tensors for name in (column.name for column in own))
     subsets = [_select_columns(model, own, order) for model, own in zip(models, names.per_model, strict=True)]
     for model, own in zip(models, names.per_model, strict=True):
@@ -90,16 +88,16 @@ def _build_tensors(
 ) -> list[tuple[EnsembleTensor, list[TypedColumn]]]:
     """Return each input with its columns. All elements of a BYTES input take `maxBytes`, so long ones are apart."""
     numbers = [column for column in columns if not column.is_text]
-    short = [column for column in columns if column.is_text and not _is_long(column)]
-    long = [column for column in columns if column.is_text and _is_long(column)]
+    short = [column for column in columns if column.is_text and not column.is_long]
+    long = [column for column in columns if column.is_text and column.is_long]
     tensors = []
     if numbers:
         tensors.append((_build_numeric_tensor(models, numbers), numbers))
     if short:
         tensor = EnsembleTensor("categories", Datatype.BYTES, (len(short),))
-        tensors.append((with_fields(tensor, maxBytes=_CATEGORY_BYTES), short))
+        tensors.append((with_fields(tensor, maxBytes=choose_max_bytes(short)), short))
     if long:
-        size = min(_HEADROOM * max(column.longest for column in long), _MAX_TEXT_BYTES)
+        size = choose_max_bytes(long)
         tensor = EnsembleTensor("text", Datatype.BYTES, (len(long),))
         tensors.append((with_fields(tensor, maxBytes=size if size > TEXT_BYTES else None), long))
     return [(_with_columns(tensor, own), own) for tensor, own in tensors]
@@ -120,10 +118,6 @@ def _add_positions(
     return [tensors[0], *placed]
 
 
-def _is_long(column: TypedColumn) -> bool:
-    return column.is_free_text or _HEADROOM * column.longest > _CATEGORY_BYTES
-
-
 def _build_numeric_tensor(models: Sequence[InspectedModel], columns: Sequence[TypedColumn]) -> EnsembleTensor:
     numeric = [model for model in models if model.inputs[0].datatype is not Datatype.BYTES]
     signatures = [model.inputs[0].model_copy(update={"shape": (-1, len(columns)), "examples": ()}) for model in numeric]
@@ -133,24 +127,8 @@ def _build_numeric_tensor(models: Sequence[InspectedModel], columns: Sequence[Ty
 
 
 def _with_columns(tensor: EnsembleTensor, columns: Sequence[TypedColumn]) -> EnsembleTensor:
-    names = tuple(column.name for column in columns)
-    tensor = with_fields(tensor, columns=names, columnTypes=tuple(column.type for column in columns))
-    literal_values = {column.name: column.literal_values for column in columns if column.literal_values}
-    tensor = with_fields(tensor, literalValues=literal_values or None)
-    if any(_needs_private_examples(column) for column in columns):
-        tensor = with_fields(tensor, publicExamples=False)
+    tensor = with_fields(tensor, **declare_columns(columns))
     return replace(tensor, examples=list_examples(columns))
-
-
-def _needs_private_examples(column: TypedColumn) -> bool:
-    """Return whether the server could take the user's values for categories. It never shows the examples of dates."""
-    return column.is_from_sample and column.type not in (ColumnType.DATE, ColumnType.TIMESTAMP)
-
-
-def list_examples(columns: Sequence[TypedColumn]) -> Names:
-    """Return rows of valid values in row-major order, or nothing if any values of the columns' types are valid."""
-    row_count = min(max(len(column.examples) for column in columns), _EXAMPLE_ROWS, _MAX_EXAMPLES // len(columns))
-    return tuple(column.get_example(row) for row in range(row_count) for column in columns)
 
 
 def list_unnamed_examples(features: Sequence[ColumnSignature]) -> Names:
@@ -181,6 +159,14 @@ def _report_columns(
             f"the models do not record the types of {format_names(guessed)}, but run with these; confirm: --data "
             "SAMPLE.csv",
             is_guess=True,
+        )
+
+
+def _report_limited_strings(names: Sequence[str], decisions: Decisions) -> None:
+    if names:
+        decisions.add(
+            f"the strings of {format_names(names)} are limited to {CATEGORY_BYTES} bytes, like categories; override: "
+            "the input's `maxBytes`"
         )
 
 

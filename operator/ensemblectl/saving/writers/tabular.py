@@ -11,17 +11,17 @@ from typing import Any
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.registry import get_backend
 from ensemble_runtime.backends.trees.backend import TabularBackend
+from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.backends.trees.sklearn import describe_estimator
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Member, ModelFormat
-from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemble_runtime.config.model_description import LastOperator
 from ensemble_runtime.functions.layout import Form
+from ensemblectl.authoring.columns import is_category_use
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.pickling import pickle_estimator
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
-
-_CATEGORY_USES = (FeatureUse.CODE, FeatureUse.ENCODED, FeatureUse.HASHED, FeatureUse.UNUSED)
 
 
 def _describe(model: Any) -> Estimator:
@@ -42,13 +42,20 @@ def _get_library(model: Any) -> str:
     return str(type(model).__module__.partition(".")[0])
 
 
+def list_features(model: Any) -> Sequence[Feature]:
+    """Return what a model records about its columns, as `init` would read it from the model's file."""
+    with suppress(Exception):  # the model will become a Python member
+        return _describe(model).features
+    return ()
+
+
 def list_category_columns(model: Any) -> set[str | int]:
     """Return the columns whose strings a model looks up or ignores, as opposed to free texts."""
-    with suppress(Exception):  # the model will become a Python member
-        return {
-            feature.name for feature in _describe(model).features if (feature.hint or feature).use in _CATEGORY_USES
-        }
-    return set()
+    names: set[str | int] = set()
+    for feature in list_features(model):
+        if is_category_use((feature.hint or feature).use):
+            names.add(feature.name)
+    return names
 
 
 def is_classifier(model: Model) -> bool:
