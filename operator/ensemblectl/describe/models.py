@@ -19,9 +19,9 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, UncheckedModel, make_trusted_source
 from ensemble_runtime.backends.checks import classify_errors, make_plausible, summarize_error
+from ensemble_runtime.backends.example_tables import SAMPLE_TABLE
 from ensemble_runtime.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.backends.registry import architecture_hash, detect_format, get_backend, read_signature
-from ensemble_runtime.backends.tables import SAMPLE_TABLE
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.config.formats import format_info

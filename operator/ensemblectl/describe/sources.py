@@ -20,6 +20,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.formats import is_model_header, model_suffixes
 from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.saved_objects import SAVED_OBJECT_SUFFIXES, is_pickle_header
 from ensemble_runtime.storage.buckets import BucketFolder, list_bucket
 from ensemble_runtime.storage.cache import open_artifact
 from ensemble_runtime.storage.download import (
@@ -31,7 +32,6 @@ from ensemble_runtime.storage.download import (
 )
 from ensemble_runtime.storage.hub import pin_revision
 from ensemble_runtime.tables.columns import format_names
-from ensemble_runtime.tables.saved_objects import SAVED_OBJECT_SUFFIXES, is_pickle_header
 from ensemble_runtime.util.filesystems import is_bucket_uri, natural_key
 from ensemble_runtime.versions.pins import (
     MAX_PINS,

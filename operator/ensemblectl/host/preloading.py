@@ -17,7 +17,7 @@ from ensemble_runtime.config import Device, DeviceKind, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, has_magic, list_format_modules
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.config.transforms.spec import TransformSpec
-from ensemble_runtime.tables.saved_objects import list_saved_libraries, may_hold_estimator
+from ensemble_runtime.saved_objects import list_saved_libraries, may_hold_estimator
 from ensemblectl.host.libraries import Libraries
 
 _Part = TypeVar("_Part")

@@ -15,7 +15,7 @@ from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.model_files import identify_unsupported
-from ensemble_runtime.tables.saved_objects import may_hold_estimator
+from ensemble_runtime.saved_objects import may_hold_estimator
 from ensemble_runtime.util.filesystems import is_bucket_uri, natural_key
 from ensemblectl.init.importers.registry import find_importer, reject_saved_ensemble
 from ensemblectl.init.preprocessing.image_graph import is_image_graph

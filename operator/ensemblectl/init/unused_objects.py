@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from ensemble_runtime.tables.saved_objects import SAVED_OBJECT_SUFFIXES, SavedObject, identify_saved_object
+from ensemble_runtime.saved_objects import SAVED_OBJECT_SUFFIXES, SavedObject, identify_saved_object
 from ensemblectl.init.discovery import ModelFile, SkippedFiles
 from ensemblectl.init.evidence import Hints
 

@@ -13,10 +13,10 @@ import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES
-from ensemble_runtime.functions.columns import group_by_tensor
-from ensemble_runtime.functions.layout import Column, Form, Leaf, Value
+from ensemble_runtime.functions.layout import Form, Leaf, Value
 from ensemble_runtime.functions.structures import find_form, list_leaf_paths, to_array
 from ensemble_runtime.tables.column_values import NULL_TEXT
+from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.authoring.columns import EXAMPLE_ROWS, TypedColumn, choose_max_bytes
 from ensemblectl.saving.columns import (

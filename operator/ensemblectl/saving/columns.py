@@ -12,8 +12,7 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype
-from ensemble_runtime.functions.columns import NUMBERS_SUFFIX
-from ensemble_runtime.functions.layout import Column
+from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
 from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
 from ensemblectl.authoring.columns import TypedColumn, declare_columns
 from ensemblectl.saving.errors import SaveError

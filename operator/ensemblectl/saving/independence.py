@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from itertools import cycle, islice
 from typing import Any
 
-from ensemble_runtime.functions.columns import get_null
-from ensemble_runtime.functions.layout import Column, Record
+from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.tables.frame_columns import Column
+from ensemble_runtime.tables.frames import get_null
 from ensemblectl.saving.equality import are_same_results, is_padded, is_same_output, is_same_run, is_same_value
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import PlainEnsemble, Run

@@ -9,8 +9,8 @@ from typing import Any
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import FeatureUse
-from ensemble_runtime.functions.layout import Column
 from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.frame_columns import Column
 from ensemblectl.authoring.columns import list_literal_values
 from ensemblectl.saving.definition import Kind
 from ensemblectl.saving.sample import to_frame

@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 from itertools import islice
 
-from ensemble_runtime.functions.layout import Column, Record
+from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.tables.frame_columns import Column
 from ensemblectl.messages import format_names
 from ensemblectl.saving.columns import identify_null
 from ensemblectl.saving.equality import is_same_run

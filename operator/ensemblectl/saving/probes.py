@@ -18,10 +18,11 @@ import numpy as np
 from PIL import Image
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.functions.columns import NUMBERS_SUFFIX, get_null
-from ensemble_runtime.functions.layout import Column, Form, Leaf, Record
+from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.structures import to_array
 from ensemble_runtime.functions.values import decode_leaf
+from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
+from ensemble_runtime.tables.frames import get_null
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import identify_null
 from ensemblectl.saving.plain import PlainEnsemble, Run, is_table

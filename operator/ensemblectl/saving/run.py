@@ -19,8 +19,8 @@ from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.functions.archive import write_archive
-from ensemble_runtime.functions.columns import find_time_zone
 from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.tables.frames import find_time_zone
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes

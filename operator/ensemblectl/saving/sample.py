@@ -15,11 +15,12 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype
+from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.columns import encode_frame, group_by_tensor
-from ensemble_runtime.functions.layout import Column, Form, Leaf, Record
+from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.structures import find_form, to_array
-from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
+from ensemble_runtime.tables.frames import encode_frame
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import (
     assign_tensors,

@@ -12,7 +12,6 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.functions.columns import has_varying_dtype
 from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
 from ensemble_runtime.functions.values import encode_leaves
 from ensemble_runtime.transforms.base import Array, Tensors, take_row
@@ -59,7 +58,7 @@ class Signature:
         if not all(spec.fixed for spec in self.results or ()):
             return False
         # Records that get other dtypes are preprocessed apart, and their rows could then differ in length.
-        has_groups = any(map(has_varying_dtype, self.layout.record.columns))
+        has_groups = any(column.has_varying_dtype for column in self.layout.record.columns)
         return not has_groups or all(spec.fixed for spec in self.inputs)
 
 

@@ -34,13 +34,14 @@ from ensemble_runtime.backends.base import (
     signature_specs,
 )
 from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.example_tables import SAMPLE_TABLE, make_example_inputs, name_columns
 from ensemble_runtime.backends.python_inputs import InputReader, make_input_reader
-from ensemble_runtime.backends.tables import SAMPLE_TABLE, make_example_inputs, map_row_groups, name_columns
 from ensemble_runtime.config import ColumnType, Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, Signature, TensorSignature
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.frames import map_row_groups
 
 ENTRY_FILE = "model.py"
 """The file of an archive that defines the class."""

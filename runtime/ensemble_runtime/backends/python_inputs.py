@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from importlib.util import find_spec
 from typing import Any, Protocol
 
@@ -16,11 +15,12 @@ from ensemble_runtime.backends.base import (
     reshape_unit_axes,
     signature_specs,
 )
-from ensemble_runtime.backends.tables import Column, decode_elements, flatten_inputs, list_columns, to_pandas
 from ensemble_runtime.config import ColumnType, Member, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.frame_columns import InputColumn, flatten_inputs, list_columns
+from ensemble_runtime.tables.frames import decode_elements, to_pandas
 from ensemble_runtime.util.installation import suggest_packages
 
 _MAX_LISTED = 8
@@ -29,7 +29,7 @@ _MAX_LISTED = 8
 class InputReader(Protocol):
     """Builds the argument of `predict`. It is a copy, because other members read the same shared memory."""
 
-    varying: Sequence[Column]
+    varying: Sequence[InputColumn]
     """The columns whose dtype depends on the rows of a batch; see `map_row_groups`."""
 
     def read(self, inputs: Sequence[Array]) -> Any:
@@ -54,7 +54,7 @@ def make_input_reader(signature: Signature, member: Member, inputs: Sequence[Ten
     return _TensorReader(declared, member, inputs)
 
 
-def _match_columns(names: Sequence[str], inputs: Sequence[TensorSpec]) -> list[Column]:
+def _match_columns(names: Sequence[str], inputs: Sequence[TensorSpec]) -> list[InputColumn]:
     columns = {column.name: column for column in list_columns(inputs)}
     matches = find_columns(names, columns)
     missing = [name for name in names if name not in matches]
@@ -67,7 +67,7 @@ def _match_columns(names: Sequence[str], inputs: Sequence[TensorSpec]) -> list[C
 class _TensorReader:
     """Passes each input of the manifest as an array."""
 
-    varying: Sequence[Column] = ()
+    varying: Sequence[InputColumn] = ()
 
     def __init__(self, declared: Sequence[TensorSpec], member: Member, inputs: Sequence[TensorSpec]) -> None:
         indices = match_tensors("inputs", [spec.name for spec in declared], inputs, member.inputs)
@@ -100,9 +100,9 @@ def _check_input(own: TensorSpec, spec: TensorSpec) -> None:
 class _ColumnReader:
     """Passes each column of a table as an array of its own."""
 
-    varying: Sequence[Column] = ()
+    varying: Sequence[InputColumn] = ()
 
-    def __init__(self, declared: Sequence[TensorSpec], columns: Sequence[Column]) -> None:
+    def __init__(self, declared: Sequence[TensorSpec], columns: Sequence[InputColumn]) -> None:
         self._pairs = list(zip(declared, columns, strict=True))
         for own, column in self._pairs:
             fits = column.is_text if own.text else not column.holds_strings
@@ -117,7 +117,7 @@ class _ColumnReader:
         return {own.name: _copy_column(column, column.select(tables), own) for own, column in self._pairs}
 
 
-def _copy_column(column: Column, elements: Array, own: TensorSpec) -> Array:
+def _copy_column(column: InputColumn, elements: Array, own: TensorSpec) -> Array:
     values = decode_elements(column, elements) if column.is_text and not own.text else elements
     if own.text or own.datatype.fractions:
         return _copy_input(values, own)
@@ -144,7 +144,7 @@ class _FrameReader:
             names = [feature.name for feature in table.features]
             columns = list(map(_apply_declared_type, table.features, _match_columns(names, inputs)))
         self._columns = dict(zip(names, columns, strict=True))
-        self.varying: Sequence[Column] = [column for column in columns if column.has_varying_dtype]
+        self.varying: Sequence[InputColumn] = [column for column in columns if column.has_varying_dtype]
 
     def read(self, inputs: Sequence[Array]) -> Any:
         import pandas
@@ -154,11 +154,11 @@ class _FrameReader:
         return pandas.DataFrame(columns, copy=True)
 
 
-def _apply_declared_type(feature: ColumnSignature, column: Column) -> Column:
+def _apply_declared_type(feature: ColumnSignature, column: InputColumn) -> InputColumn:
     """Return a column with the type that the class declares. The manifest's may suit another member too."""
     if feature.type is not ColumnType.CATEGORY and feature.is_text != column.holds_strings:
         raise ModelInvalidError(
             f"column '{column.name}': got {column.type or column.datatype}, but the class declares {feature.type}; "
             "change one of them"
         )
-    return replace(column, type=feature.type)
+    return column.model_copy(update={"type": feature.type})

@@ -15,7 +15,7 @@ from ensemble_runtime.config.formats import BACKENDS_GROUP, canonical_format, fo
 from ensemble_runtime.config.model_description import Signature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.model_files import identify_unsupported
-from ensemble_runtime.tables.saved_objects import may_hold_estimator
+from ensemble_runtime.saved_objects import may_hold_estimator
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.util.registry import PluginError, Registry

@@ -13,13 +13,13 @@ from io import BytesIO
 from typing import Any
 
 from ensemble_runtime.config.base import ColumnType, Datatype
+from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.labels import LABEL_PARAMETER, list_optional_labels
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.photo import PhotoOptions
-from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 
 Document = dict[str, Any]
 Value = str | float | bool | None

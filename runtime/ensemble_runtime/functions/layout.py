@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
-from ensemble_runtime.config import ColumnType
+from ensemble_runtime.tables.frame_columns import Column
 
 Scalar = None | bool | int | float | str
 
@@ -36,25 +36,6 @@ class Form(StrEnum):
     FRAME = "frame"
     PATH = "path"
     BYTES = "bytes"
-
-
-class Column(_Stored):
-    """A column of scalars, in a record or a DataFrame."""
-
-    name: str | int
-    type: ColumnType
-    tensor: str
-    position: int
-    """Its place along the last axis of `tensor`."""
-    dtype: str
-    """Its dtype in a DataFrame."""
-    null: Literal["None", "NaN", "NA", "NaT"] = "NaN"
-    is_pandas_timestamp: bool = False
-    categories: tuple[Scalar, ...] | None = None
-    """For the dtype `category`; None if pandas derives them from the values."""
-    is_ordered: bool = False
-    extends_categories: bool = False
-    """Whether another value becomes a further category. Otherwise it is null."""
 
 
 class Leaf(_Stored):

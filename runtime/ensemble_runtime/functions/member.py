@@ -9,9 +9,9 @@ import numpy as np
 from ensemble_runtime.backends.python import LoadContext
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.calls import call_model
-from ensemble_runtime.functions.columns import group_rows
 from ensemble_runtime.functions.layout import MemberLayout
 from ensemble_runtime.functions.values import decode_value
+from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_row
 
 

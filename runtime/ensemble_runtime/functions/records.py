@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.functions.columns import decode_series, decode_values
 from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.functions.values import decode_leaf
+from ensemble_runtime.tables.frames import decode_values, to_pandas
 from ensemble_runtime.transforms.base import Array, Tensors, take_row
 
 
@@ -43,7 +43,7 @@ class Items:
 
     def make_record(self) -> dict[Any, Any]:
         """Return the first item as a record."""
-        values = {column.name: decode_values(column, self.tensors)[0] for column in self._layout.columns}
+        values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self._layout.columns}
         values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
         return {name: values[name] for name in self._layout.names}
 
@@ -53,7 +53,7 @@ class Items:
 
         if self._frame is not None:
             return self._frame.copy()
-        series = {column.name: decode_series(column, self.tensors) for column in self._layout.columns}
+        series = {column.name: to_pandas(column, column.select(self.tensors)) for column in self._layout.columns}
         for leaf in self._layout.leaves:
             series[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
         frame = pandas.DataFrame({name: series[name] for name in self._layout.names})

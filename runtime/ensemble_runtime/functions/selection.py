@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.functions.columns import NUMBERS_SUFFIX, group_by_tensor
-from ensemble_runtime.functions.layout import Column, Form, FunctionLayout, Record
+from ensemble_runtime.functions.layout import Form, FunctionLayout, Record
+from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column, group_by_tensor
 from ensemble_runtime.transforms.base import Array, Tensors
 
 _EXACT_NUMBER_DTYPES = ("float64", "int64")

@@ -13,7 +13,6 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
 from ensemble_runtime.functions.archive import read_archive
-from ensemble_runtime.functions.columns import group_rows
 from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout
 from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.records import Items, select_arguments
@@ -21,6 +20,7 @@ from ensemble_runtime.functions.results import read_results
 from ensemble_runtime.functions.selection import ColumnCopy
 from ensemble_runtime.functions.structures import flatten_arguments, to_array
 from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
+from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.transforms.base import (
     Array,
     BatchTransform,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ensemble_runtime.functions.columns import decode_series, encode_frame
 from ensemble_runtime.functions.layout import Form, Leaf, Value
 from ensemble_runtime.functions.structures import find_form, rebuild, to_array
+from ensemble_runtime.tables.frames import encode_frame, to_pandas
 from ensemble_runtime.transforms.base import Array, Tensors
 
 DEFAULT_RESULT = "prediction"
@@ -46,7 +46,7 @@ def decode_leaf(leaf: Leaf, tensors: Tensors) -> Any:
     if leaf.columns:
         import pandas
 
-        frame = pandas.DataFrame({column.name: decode_series(column, tensors) for column in leaf.columns})
+        frame = pandas.DataFrame({column.name: to_pandas(column, column.select(tensors)) for column in leaf.columns})
         return frame.iloc[:, 0] if leaf.form is Form.SERIES else frame
     values = to_array(tensors[leaf.tensor]).astype(leaf.dtype)
     if leaf.form is Form.TORCH:

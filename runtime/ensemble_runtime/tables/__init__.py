@@ -1,1 +1,1 @@
-"""Columns, their types and categories, and CSV."""
+"""Columns, their types and categories, CSV, and the conversion between tensors and DataFrames."""

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.synthetic_texts import synthetic_texts
 
 _LONGEST_EXAMPLE = np.dtype("S4096")

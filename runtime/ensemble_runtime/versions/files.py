@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from ensemble_runtime.tables.saved_objects import READ_ERRORS, read_chunks
+from ensemble_runtime.saved_objects import READ_ERRORS, read_chunks
 from ensemble_runtime.versions.pins import (
     CLOUDPICKLE,
     MAX_PINS,

@@ -11,8 +11,8 @@ from typing import Any
 from ensemble_runtime.config import ModelFormat, Rule
 from ensemble_runtime.config.formats import format_info, installed_formats
 from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.saved_objects import identify_saved_object
 from ensemble_runtime.tables.columns import match_columns
-from ensemble_runtime.tables.saved_objects import identify_saved_object
 from ensemble_runtime.versions.files import read_file_versions
 from ensemble_runtime.versions.pins import restore_versions
 from ensemblectl.describe.commands import DESCRIBE, UnpackedEnsemble

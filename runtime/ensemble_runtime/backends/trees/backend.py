@@ -19,8 +19,8 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.example_tables import SAMPLE_TABLE
 from ensemble_runtime.backends.pickles import ALLOW_PICKLE
-from ensemble_runtime.backends.tables import SAMPLE_TABLE
 from ensemble_runtime.backends.trees.features import is_exact_in_float32
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.backends.trees.modules import import_from

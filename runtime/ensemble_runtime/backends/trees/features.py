@@ -17,20 +17,13 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.tables import (
-    Column,
-    decode_elements,
-    flatten_inputs,
-    list_columns,
-    map_row_groups,
-    parse_value,
-    to_pandas,
-)
 from ensemble_runtime.backends.trees.spellings import FindKnown, HashedSpellings, list_spellings
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.frame_columns import InputColumn, flatten_inputs, list_columns
+from ensemble_runtime.tables.frames import decode_elements, map_row_groups, parse_value, to_pandas
 from ensemble_runtime.tables.parsing import MISSING_VALUES, NULL_WORDS
 from ensemble_runtime.tables.unknown_categories import report_unknown_categories, report_unknown_columns
 from ensemble_runtime.tables.xgboost_categories import list_stored_names
@@ -119,7 +112,7 @@ def _index_texts(categories: Sequence[Any]) -> dict[bytes, int]:
 class _CategoryIndex(dict[Any, int]):
     """Maps each element of a column to its position among the categories, or else to `_NULL` or `_UNKNOWN`."""
 
-    def __init__(self, categories: Sequence[Any], column: Column, feature: Feature) -> None:
+    def __init__(self, categories: Sequence[Any], column: InputColumn, feature: Feature) -> None:
         self._ignores_padding = feature.lacks_categories  # `init` lists the stripped values of its sample
         self._column = column
         self._has_text = any(isinstance(value, str) for value in categories)
@@ -191,7 +184,7 @@ def _find_codes(indexes: Sequence[_CategoryIndex], elements: Array) -> Array:
 class FeatureReader:
     """Converts the elements of one column into the values of one feature."""
 
-    def __init__(self, member: Member, feature: Feature, column: Column) -> None:
+    def __init__(self, member: Member, feature: Feature, column: InputColumn) -> None:
         # Earlier releases put a column into a BYTES input if any encoder had strings for it, and wrote no types.
         if column.type is None and column.is_text and feature.hint and feature.hint.use is FeatureUse.ENCODED:
             feature = replace(feature.hint, name=feature.name)
@@ -315,7 +308,7 @@ class FeatureReader:
         else:
             values = elements.astype(np.float64)
         values[is_known] = self._category_values[codes[is_known]]
-        return to_pandas(replace(column, datatype=Datatype.FP64), values)
+        return to_pandas(column, values)
 
     def _restore_nulls(self, values: Any) -> Any:
         """Replace NaN among strings with what stood for null in training: encoders tell None, NaN and "" apart."""
@@ -488,7 +481,7 @@ class FeatureTable:
 
 def _match_features(
     features: Sequence[Feature], member: Member, inputs: Sequence[TensorSpec]
-) -> list[tuple[Feature, Column]]:
+) -> list[tuple[Feature, InputColumn]]:
     """Return each feature with its column: by name, or by position if no name contradicts that.
 
     A feature that the model drops needs no column.

@@ -11,15 +11,15 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.tables import make_example_inputs, name_columns
+from ensemble_runtime.backends.example_tables import make_example_inputs, name_columns
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
+from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS
 from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 
 Columns = list[ColumnSignature]
 _Changes = Mapping[int, tuple[ColumnType, Sequence[str]]]

@@ -21,10 +21,10 @@ from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
 from ensemble_runtime.backends.trees.model import Estimator, Forest, NestedForests, Tree, identity, sigmoid, softmax
 from ensemble_runtime.config import ColumnType
+from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.tables.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.versions.pins import parse_release
 

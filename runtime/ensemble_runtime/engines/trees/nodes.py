@@ -15,7 +15,6 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import random_rows
-from ensemble_runtime.backends.tables import flatten_inputs
 from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import are_outputs_close, measure_tree_scale
@@ -26,6 +25,7 @@ from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
+from ensemble_runtime.tables.frame_columns import flatten_inputs
 
 MAX_NODES = 2_000_000
 """Building an engine takes several hundred bytes per node."""

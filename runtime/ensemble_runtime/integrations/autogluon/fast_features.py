@@ -19,7 +19,6 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.tables import Column
 from ensemble_runtime.config import ColumnType, TensorSpec
 from ensemble_runtime.integrations.autogluon.columns import (
     find_known_values,
@@ -27,6 +26,7 @@ from ensemble_runtime.integrations.autogluon.columns import (
     find_true_values,
 )
 from ensemble_runtime.integrations.autogluon.features import FeatureGenerator, is_categorical
+from ensemble_runtime.tables.frame_columns import InputColumn
 
 MAX_ROWS = 256
 """Larger batches go to the generator, whose cost hardly depends on their size."""
@@ -115,7 +115,7 @@ class FastFeatures:
 
     def _build_converters(
         self, rules: Sequence[_ColumnRule], probes: Sequence[Array]
-    ) -> Iterator[tuple[Column, dict[Any, list[float]], Callable[[Any], Sequence[float]]]]:
+    ) -> Iterator[tuple[InputColumn, dict[Any, list[float]], Callable[[Any], Sequence[float]]]]:
         """Yield each column, the generator's features for its keys, and the function for its other elements."""
         matrix = self._reference.generate(self._build_inputs(probes))
         positions = {feature: position for position, feature in enumerate(self._reference.dtypes)}
@@ -185,7 +185,7 @@ def _derive_rules(reference: FeatureGenerator) -> list[_ColumnRule]:
 
 
 def _derive_category_rule(
-    reference: FeatureGenerator, column: Column, features: Sequence[str], dtype: Any
+    reference: FeatureGenerator, column: InputColumn, features: Sequence[str], dtype: Any
 ) -> _ColumnRule:
     values = list(find_known_values(reference.generator, column.name))
     if column.type is ColumnType.BOOLEAN:
@@ -230,7 +230,7 @@ def _derive_number_rule(features: Sequence[str], dtype: Any) -> _ColumnRule:
     return _ColumnRule(features, keys, [*probes, 0.0, 1.0, low, high], compute)
 
 
-def _derive_date_rule(reference: FeatureGenerator, column: Column, dtype: Any) -> _ColumnRule:
+def _derive_date_rule(reference: FeatureGenerator, column: InputColumn, dtype: Any) -> _ColumnRule:
     if column.type is ColumnType.STRING:
         pattern = re.compile(_NAIVE_DATE + b"|" + _AWARE_DATE)
     else:  # pandas does not cast between timestamps with and without a time zone

@@ -12,9 +12,10 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.tables import Column, flatten_inputs, list_columns, map_row_groups, to_pandas
 from ensemble_runtime.config import ColumnType, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.frame_columns import InputColumn, flatten_inputs, list_columns
+from ensemble_runtime.tables.frames import map_row_groups, to_pandas
 
 Dtypes = Mapping[str, Any]
 """The pandas dtype of each feature, in the order of the matrix."""
@@ -102,7 +103,7 @@ class FeatureGenerator:
         tables = flatten_inputs(inputs)
         return pandas.DataFrame({column.name: self._read(column, column.select(tables)) for column in self.columns})
 
-    def _read(self, column: Column, elements: Array) -> Any:
+    def _read(self, column: InputColumn, elements: Array) -> Any:
         values = to_pandas(column, elements)
         if column.name in self._float32_columns:  # a column of two values is compared with one before it is cast
             return values.astype(np.float32)

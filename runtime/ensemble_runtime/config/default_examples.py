@@ -1,4 +1,4 @@
-"""Synthetic values of each column type. The configuration reads them, so this module imports no NumPy."""
+"""Synthetic values of each column type."""
 
 DEFAULT_EXAMPLES = {
     "Float": ("0.5", "1.5", "2.5"),
