@@ -1,24 +1,19 @@
-"""Renders a concise manifest, with comments where `init` had to guess. Pure."""
+"""Builds the spec of a concise manifest, with comments where `init` had to guess. Pure."""
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_runtime.config import Precision, Predictions, TensorSpec, Truncation
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import DEFAULT_RULE, rule_traits
+from ensemblectl.authoring.manifest import Commented, format_manifest
 from ensemblectl.init.defaults import omit_defaults
 from ensemblectl.init.signature import EnsembleSignature, MemberOverrides
 from ensemblectl.init.tensors import EnsembleTensor
-from ensemblectl.manifest_layout import WIDTH, format_string, lay_out_columns
 
-_WHITESPACE = re.compile(r"\s")
-_PER_COLUMN_FIELDS = ("columnTypes", "examples")
-"""`lay_out_columns` gives these fields several lines, so the mappings around them need the block style."""
+_OVERRIDES = ("inputs", "outputs", "classes", "predictions", "columns", "categories", "detection")
 
 
 @dataclass(frozen=True)
@@ -43,18 +38,15 @@ def render_manifest(
     name: str, signature: EnsembleSignature, members: Sequence[MemberEntry], rule: str, groups: Sequence[int] = ()
 ) -> str:
     """Return the manifest as YAML; `groups` holds the sizes of the groups that share an architecture."""
-    lines = [
-        *_header_lines(name),
-        "  inputs:",
-        *_tensor_lines(signature.inputs),
-        "  outputs:",
-        *_tensor_lines(signature.outputs),
-        *_transform_lines(signature.transforms),
-        _with_comment("  members:", _architecture_comment(groups, len(members))),
-        *(line for member in members for line in _member_lines(member)),
-        *_combination_lines(signature, rule, len(members)),
-    ]
-    return lay_out_columns("\n".join(lines) + "\n")
+    spec: dict[str, object] = {
+        "inputs": list(map(_declare_tensor, signature.inputs)),
+        "outputs": list(map(_declare_tensor, signature.outputs)),
+    }
+    if signature.transforms:
+        spec["transforms"] = signature.transforms
+    spec["members"] = Commented(list(map(_declare_member, members)), _architecture_comment(groups, len(members)))
+    spec["combination"] = _declare_combination(signature, rule, len(members))
+    return format_manifest(name, spec)
 
 
 def render_spec(name: str, spec: Mapping[str, object]) -> str:
@@ -63,57 +55,7 @@ def render_spec(name: str, spec: Mapping[str, object]) -> str:
     combination = concise.get("combination", {})
     if "members" in concise and isinstance(combination, Mapping):  # otherwise validation reports the error
         concise["combination"] = {"rule": DEFAULT_RULE, **combination}
-    lines = [*_header_lines(name), *_mapping_lines(concise, "  ")]
-    return lay_out_columns("\n".join(lines) + "\n")
-
-
-def _header_lines(name: str) -> list[str]:
-    return [
-        f"apiVersion: {API_VERSION}",
-        "kind: InferenceEnsemble",
-        "metadata:",
-        f"  name: {format_string(name)}",
-        "spec:",
-    ]
-
-
-def _block_lines(key: str, value: object, indent: str) -> list[str]:
-    """Format a field. Long mappings and lists of lists, and all lists of mappings, get YAML's block style."""
-    heading = f"{indent}{format_string(key)}:"
-    if isinstance(value, Mapping) and not _fits_line(value):
-        return [heading, *_mapping_lines(value, f"{indent}  ")]
-    if isinstance(value, tuple | list) and _has_only(value, (tuple, list)) and not _fits_line(value):
-        return [heading, *(f"{indent}  - {_format_value(item)}".replace("\n", f"\n{indent}  ") for item in value)]
-    if not isinstance(value, tuple | list) or not _has_only(value, (Mapping,)):
-        return [f"{heading} {_format_value(value)}".replace("\n", f"\n{indent}")]
-    return [heading, *(line for item in value for line in _item_lines(item, f"{indent}  "))]
-
-
-def _item_lines(item: Mapping[str, object], indent: str) -> list[str]:
-    first, *rest = [_format_value(item)] if _fits_line(item) else _mapping_lines(item, f"{indent}  ")
-    return [f"{indent}- {first.lstrip()}", *rest]
-
-
-def _has_only(items: Sequence[object], types: tuple[type, ...]) -> bool:
-    return bool(items) and all(isinstance(item, types) for item in items)
-
-
-def _mapping_lines(mapping: Mapping[str, object], indent: str) -> list[str]:
-    return [line for key, value in mapping.items() for line in _block_lines(key, value, indent)]
-
-
-def _fits_line(value: object) -> bool:
-    return len(_format_value(value)) <= WIDTH and not _has_per_column_field(value)
-
-
-def _has_per_column_field(value: object) -> bool:
-    if isinstance(value, Mapping):
-        return any(key in _PER_COLUMN_FIELDS or _has_per_column_field(item) for key, item in value.items())
-    return isinstance(value, tuple | list) and any(map(_has_per_column_field, value))
-
-
-def _transform_lines(transforms: Sequence[Mapping[str, object]]) -> list[str]:
-    return _block_lines("transforms", transforms, "  ") if transforms else []
+    return format_manifest(name, concise)
 
 
 def _architecture_comment(counts: Sequence[int], members: int) -> str:
@@ -123,14 +65,7 @@ def _architecture_comment(counts: Sequence[int], members: int) -> str:
     return f"{members} models with {architectures} architecture{'s' * (architectures > 1)}"
 
 
-def _tensor_lines(tensors: Sequence[EnsembleTensor]) -> Iterator[str]:
-    for tensor in tensors:
-        first, *rest = _item_lines(_declare_tensor(tensor), "    ")
-        yield _with_comment(first, tensor.comment)
-        yield from rest
-
-
-def _declare_tensor(tensor: EnsembleTensor) -> dict[str, object]:
+def _declare_tensor(tensor: EnsembleTensor) -> Commented:
     fields: dict[str, object] = {"name": tensor.name, "datatype": tensor.datatype.value, "shape": tensor.shape}
     if tensor.max_length not in (None, TensorSpec.model_fields["max_length"].default):
         fields["maxLength"] = tensor.max_length
@@ -141,46 +76,48 @@ def _declare_tensor(tensor: EnsembleTensor) -> dict[str, object]:
         fields["classes"] = tensor.classes
     if tensor.examples:
         fields["examples"] = tensor.examples
+    return Commented(fields, tensor.comment)
+
+
+def _declare_member(member: MemberEntry) -> dict[str, object]:
+    fields: dict[str, object] = {"name": member.name, "model": _declare_model(member)}
+    if format_info(member.format).is_tabular:
+        fields["deviceKinds"] = ["CPU"]
+        fields["batchSizes"] = [1, 16, 64, 256]
+    if member.class_name is not None:
+        fields["deviceKinds"] = Commented(["CPU"], "add GPU if the class computes on `context.device`")
+    if member.prepare is not None:
+        uri, digest, model_format = member.prepare
+        prepare: dict[str, object] = {"uri": uri, "format": model_format, "sha256": digest}
+        if member.truncation is not None:
+            prepare["truncation"] = member.truncation.model_dump(mode="json", by_alias=True)
+        fields["prepare"] = prepare
+
+    overrides = member.overrides
+    if overrides.precision is not Precision.FP32:
+        fields["precision"] = overrides.precision.value
+    for key in _OVERRIDES:
+        if value := getattr(overrides, key):
+            fields[key] = value
     return fields
 
 
-def _member_lines(member: MemberEntry) -> Iterator[str]:
-    yield f"    - name: {format_string(member.name)}"
-    yield "      model:"
-    yield f"        uri: {format_string(member.uri) if _WHITESPACE.search(member.uri) else member.uri}"
-    yield f"        format: {member.format}"
-    yield f"        sha256: {_format_digest(member.sha256)}"
+def _declare_model(member: MemberEntry) -> dict[str, object]:
+    fields: dict[str, object] = {"uri": member.uri, "format": member.format, "sha256": member.sha256}
     if member.is_pickled:
-        yield "        allowPickle: true"
+        fields["allowPickle"] = True
     if member.trained_with:
-        yield from _block_lines("trainedWith", member.trained_with, "        ")
+        fields["trainedWith"] = member.trained_with
     if member.modules:
-        yield from _block_lines("modules", member.modules, "        ")
-    if format_info(member.format).is_tabular:
-        yield "      deviceKinds: [CPU]"
-        yield "      batchSizes: [1, 16, 64, 256]"
+        fields["modules"] = member.modules
     if member.class_name is not None:
-        yield f"        className: {format_string(member.class_name)}"
-        yield "        allowCode: true"
-        yield "      deviceKinds: [CPU]  # add GPU if the class computes on `context.device`"
-    if member.prepare is not None:
-        address, digest, model_format = member.prepare
-        yield "      prepare:"
-        yield f"        uri: {address}"
-        yield f"        format: {model_format}"
-        yield f"        sha256: {_format_digest(digest)}"
-    if member.truncation is not None:
-        yield f"        truncation: {_format_value(member.truncation.model_dump(mode='json', by_alias=True))}"
-    overrides = member.overrides
-    if overrides.precision is not Precision.FP32:
-        yield f"      precision: {overrides.precision.value}"
-    for key in ("inputs", "outputs", "classes", "predictions", "columns", "categories", "detection"):
-        if value := getattr(overrides, key):
-            yield from _block_lines(key, value, "      ")
+        fields["className"] = member.class_name
+        fields["allowCode"] = True
+    return fields
 
 
-def _combination_lines(signature: EnsembleSignature, rule: str, members: int) -> Iterator[str]:
-    """Yield the `combination` section. It always has the rule, with a comment on where weights go."""
+def _declare_combination(signature: EnsembleSignature, rule: str, members: int) -> dict[str, object]:
+    """Return the `combination` section. It always has the rule, with a comment on where weights go."""
     fields = dict(signature.combination)
     inferred_rule = fields.pop("rule", rule)
     rule = str(inferred_rule if rule == DEFAULT_RULE else rule)
@@ -189,40 +126,4 @@ def _combination_lines(signature: EnsembleSignature, rule: str, members: int) ->
     traits = rule_traits(rule)
     weighted_rule = rule if traits.weighted else traits.weighted_variant
     comment = f"{weighted_rule} uses each member's `weight`" if weighted_rule and members > 1 else ""
-    yield "  combination:"
-    yield _with_comment(f"    rule: {format_string(rule)}", comment)
-    yield from _mapping_lines(fields, "    ")
-
-
-def _format_digest(digest: str) -> str:
-    """Quote a digest that YAML could read as a number, such as 12...34 or 12...e34."""
-    return digest if set(digest) & set("abcdf") else json.dumps(digest)
-
-
-def _format_value(value: object) -> str:
-    """Format a string, a number, or a sequence or mapping of them in YAML's flow style."""
-    if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{format_string(key)}: {_format_value(item)}' for key, item in value.items())}}}"
-    if isinstance(value, tuple | list):
-        return _format_list(value)
-    if isinstance(value, str):
-        return format_string(value)
-    # YAML 1.1 reads 1e-05 as a string.
-    return re.sub(r"^(-?\d+)e", r"\1.0e", json.dumps(value))
-
-
-def _format_list(names: Sequence[object]) -> str:
-    """Format a flow sequence, wrapped if it is long: ImageNet has a thousand classes."""
-    joined = ", ".join(map(_format_value, names))
-    if len(joined) <= WIDTH:
-        return f"[{joined}]"
-    lines = [""]
-    for name in map(_format_value, names):
-        if lines[-1] and len(lines[-1]) + len(name) > WIDTH:
-            lines.append("")
-        lines[-1] += f"{name}, "
-    return "\n  ".join(["[", *map(str.rstrip, lines)]) + "]"
-
-
-def _with_comment(line: str, comment: str) -> str:
-    return f"{line}  # {comment}" if comment else line
+    return {"rule": Commented(rule, comment), **fields}

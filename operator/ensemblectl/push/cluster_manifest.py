@@ -14,7 +14,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.manifests.objects import Object
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.manifest_layout import lay_out_columns
+from ensemblectl.authoring.manifest_layout import lay_out_columns
 from ensemblectl.push.files import find_sources
 
 CREDENTIAL_FILES = {"tls": ("certificateFile", "keyFile"), "apiKeys": ("file",)}

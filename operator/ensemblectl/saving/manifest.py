@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import yaml
 from pydantic import BaseModel
 
 from ensemble_operator.api.ensemble import MemberSpec
@@ -15,32 +14,12 @@ from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import FILE_FORMAT, TransformFile
 from ensemble_runtime.storage.cache import fetch
-from ensemblectl.manifest_layout import format_string, lay_out_columns
+from ensemblectl.authoring import manifest
 from ensemblectl.saving.rules import RuleSetup
 from ensemblectl.saving.signature import Signature
 from ensemblectl.saving.writers.stored import StoredMember
 
 HEADING = "# Written by ensemblectl.save. It runs your own code, which a cluster must allow.\n"
-
-
-class _Dumper(yaml.SafeDumper):
-    """Quotes the strings that kubectl would read as another type."""
-
-    def represent_str(self, data: str) -> yaml.ScalarNode:
-        is_plain = format_string(data) == data or data.startswith("file://")
-        return self.represent_scalar("tag:yaml.org,2002:str", data, None if is_plain else '"')
-
-    def represent_list(self, data: Iterable[Any]) -> yaml.SequenceNode:
-        node = super().represent_list(data)
-        node.flow_style = all(isinstance(child, yaml.ScalarNode) for child in node.value)  # also if they are quoted
-        return node
-
-    def ignore_aliases(self, data: Any) -> bool:
-        return True
-
-
-_Dumper.add_representer(str, _Dumper.represent_str)
-_Dumper.add_representer(list, _Dumper.represent_list)
 
 
 def _dump(model: BaseModel) -> dict[str, Any]:
@@ -104,12 +83,5 @@ def _describe_member(
 
 
 def format_manifest(name: str, spec: Mapping[str, Any]) -> str:
-    """Return the manifest as YAML."""
-    document = {
-        "apiVersion": "ensembles.dev/v1alpha1",
-        "kind": "InferenceEnsemble",
-        "metadata": {"name": name},
-        "spec": spec,
-    }
-    text = yaml.dump(document, Dumper=_Dumper, sort_keys=False, default_flow_style=None, allow_unicode=True, width=120)
-    return HEADING + lay_out_columns(text)
+    """Return the manifest as YAML, below its heading."""
+    return HEADING + manifest.format_manifest(name, spec)
