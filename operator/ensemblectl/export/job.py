@@ -15,6 +15,7 @@ from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemblectl.authoring.onnx_file import OnnxFile
 from ensemblectl.authoring.torch_export import TorchExport
+from ensemblectl.export.branches import check_branches
 from ensemblectl.export.commands import ExportRequest
 
 Tensors: TypeAlias = Mapping[str, torch.Tensor]
@@ -79,17 +80,23 @@ class ExportJob:
             if any(x.isnan().any() for x in expected.values()):
                 raise ModelInvalidError("returns NaN for synthetic inputs; check its weights for NaN")
         export = TorchExport(wrapper, list(traced.values()), axes, self.outputs)
+        path = self.folder / "model.onnx"
+        program = None
         if dynamo:
-            export.export(self.folder / "model.onnx", separates_weights=True)
+            program = export.export(path, separates_weights=True)
         else:
-            export.trace(self.folder / "model.onnx")
-        self.validate(validation, [x.numpy() for x in expected.values()])
+            export.trace(path)
+        graph = self.validate(validation, [x.numpy() for x in expected.values()])
+        if program is not None:  # the tracer records no guards
+            check_branches(export, program.exported_program, graph, self.warn)
 
-    def validate(self, inputs: Tensors, expected: Sequence[Any]) -> None:
-        """Raise `ModelInvalidError` unless ``model.onnx`` returns the expected arrays."""
-        found = OnnxFile(self.folder / "model.onnx").run({name: x.numpy() for name, x in inputs.items()})
+    def validate(self, inputs: Tensors, expected: Sequence[Any]) -> OnnxFile:
+        """Return the loaded ``model.onnx``, or raise `ModelInvalidError` unless it returns the expected arrays."""
+        graph = OnnxFile(self.folder / "model.onnx")
+        found = graph.run({name: x.numpy() for name, x in inputs.items()})
         if (gap := relative_difference(expected, found)) > tolerances.FP32.relative:
             raise ModelInvalidError(f"export validation failed: outputs differ by {gap:.1%}")
+        return graph
 
 
 def make_examples(shapes: Mapping[str, Sequence[int]], dtypes: Mapping[str, Any] | None = None) -> list[Tensors]:

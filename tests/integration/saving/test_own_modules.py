@@ -237,7 +237,7 @@ def test_guard_against_sizes_that_the_module_rejects_keeps_the_export(tmp_path):
 
 
 def test_branch_on_a_batch_that_is_too_large_to_check_rejects_the_export(tmp_path, monkeypatch):
-    monkeypatch.setattr(guards, "_MAX_INPUT_BYTES", 2**12)
+    monkeypatch.setattr(guards, "MAX_CHECKED_BYTES", 2**12)
     report = save(tmp_path, Branching(lambda rows, _: rows > 40).eval(), data=make_signals(160))
     assert [warning for warning in report.warnings if "too large to check" in warning]
 

@@ -2,54 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
-
-import numpy as np
+from collections.abc import Iterable
 
 from ensemble_runtime.functions.member import predict_rows
 from ensemble_runtime.transforms.base import Tensors
+from ensemblectl.authoring.dimensions import MAX_CHECKED_ROWS, Axis, Dimension
 from ensemblectl.saving.writers.stored import Example, Task
 
 _SHORT_LENGTH = 3
 _SEVERAL_ROWS = 3
-_MAX_ROWS = 1024
-"""The largest batch for which an export is checked."""
-
-
-class Axis(NamedTuple):
-    """An axis of an input."""
-
-    tensor: str
-    position: int
-
-
-@dataclass(frozen=True)
-class Dimension:
-    """Some axes whose sizes vary together, as the lengths of tokens and of their mask do."""
-
-    axes: Sequence[Axis]
-    limit: int
-
-    def measure(self, tensors: Tensors) -> int:
-        """Return its size in some inputs."""
-        axis = self.axes[0]
-        return int(tensors[axis.tensor].shape[axis.position])
-
-    def resize(self, tensors: Tensors, size: int) -> Tensors:
-        """Return the inputs, repeated or cut to a size."""
-        resized = dict(tensors)
-        for axis in self.axes:
-            resized[axis.tensor] = resized[axis.tensor].take(np.arange(size), axis.position, mode="wrap")
-        return resized
 
 
 def list_batch_dimensions(task: Task) -> list[Dimension]:
     """Return the batch axis, unless the member always gets one row."""
     if task.layout.runs_alone:
         return []
-    return [Dimension([Axis(spec.name, 0) for spec in task.inputs], _MAX_ROWS)]
+    return [Dimension([Axis(spec.name, 0) for spec in task.inputs], MAX_CHECKED_ROWS)]
 
 
 def list_length_dimensions(task: Task) -> list[Dimension]:
