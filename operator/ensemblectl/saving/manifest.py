@@ -19,7 +19,8 @@ from ensemblectl.saving.rules import RuleSetup
 from ensemblectl.saving.signature import Signature
 from ensemblectl.saving.writers.stored import StoredMember
 
-HEADING = "# Written by ensemblectl.save. It runs your own code, which a cluster must allow.\n"
+_HEADING = "# Written by ensemblectl.save."
+_CODE_NOTICE = "It runs your own code, which a cluster must allow."
 
 
 def _dump(model: BaseModel) -> dict[str, Any]:
@@ -47,21 +48,27 @@ def build_spec(
     folder: Path,
 ) -> dict[str, Any]:
     """Return the spec as plain values. `files` are those of the transform."""
+    combination = {"rule": TRANSFORM_RULE, "predictions": Predictions.VALUES.value}
+    if rule is not None:
+        combination = {"rule": str(rule.combination.rule), **_dump(rule.combination)}
+    spec: dict[str, Any] = {
+        "members": [_describe_member(signature, rule, index, stored, folder) for index, stored in enumerate(members)],
+        "combination": combination,
+    }
+    if signature.has_transform:
+        spec["transforms"] = [_describe_transform(signature, files)]
+    spec["inputs"] = list(map(_dump, signature.inputs))
+    spec["outputs"] = list(map(_dump, signature.outputs if rule is None else rule.outputs))
+    return spec
+
+
+def _describe_transform(signature: Signature, files: Mapping[str, Any]) -> dict[str, Any]:
     options = FunctionsOptions(
         inputs=tuple(signature.record),
         outputs=signature.results and tuple(signature.results),
         batched=signature.is_batched,
     )
-    combination = {"rule": TRANSFORM_RULE, "predictions": Predictions.VALUES.value}
-    if rule is not None:
-        combination = {"rule": str(rule.combination.rule), **_dump(rule.combination)}
-    return {
-        "members": [_describe_member(signature, rule, index, stored, folder) for index, stored in enumerate(members)],
-        "combination": combination,
-        "transforms": [{"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}],
-        "inputs": list(map(_dump, signature.inputs)),
-        "outputs": list(map(_dump, signature.outputs if rule is None else rule.outputs)),
-    }
+    return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}
 
 
 def _describe_member(
@@ -84,4 +91,5 @@ def _describe_member(
 
 def format_manifest(name: str, spec: Mapping[str, Any]) -> str:
     """Return the manifest as YAML, below its heading."""
-    return HEADING + manifest.format_manifest(name, spec)
+    heading = f"{_HEADING} {_CODE_NOTICE}" if "transforms" in spec else _HEADING
+    return f"{heading}\n" + manifest.format_manifest(name, spec)

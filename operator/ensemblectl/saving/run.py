@@ -6,7 +6,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ from ensemblectl.saving.cases import StoredCases, list_cases
 from ensemblectl.saving.check import ServerCheck, describe_faulty_steps
 from ensemblectl.saving.clock import find_clock_use, have_expired
 from ensemblectl.saving.definition import read_definition, to_object_name
+from ensemblectl.saving.direct.rewrite import drop_transform
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES, draft_folder
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
@@ -124,6 +125,8 @@ def save(
             name = to_object_name(destination.resolve().name, "ensemble")
             writer = _Writer(plain, signature, setup, draft, name, clock)
             stored = writer.write_members(progress, warnings)
+            signature, stored = drop_transform(signature, setup, stored, warnings)
+            writer = replace(writer, signature=signature)
             explanation = write_background(data, signature, setup, draft, warnings) if explain else None
             cases = list_cases(plain, signature, setup, len(runs))
             spec = writer.write_spec(stored, cases, explanation, warnings)
@@ -245,7 +248,7 @@ class _Writer:
         warnings: list[str],
     ) -> dict[str, Any]:
         """Write the functions, and return the manifest's spec without `verification`."""
-        files = {FUNCTIONS_ROLE: self._write_functions(warnings)}
+        files = {FUNCTIONS_ROLE: self._write_functions(warnings)} if self.signature.has_transform else {}
         spec = build_spec(self.signature, self.rule, members, files, self.folder)
         if explanation is not None:
             spec["explanation"] = explanation

@@ -49,6 +49,8 @@ class Signature:
     members: Sequence[MemberOutputs]
     truncated_inputs: set[str]
     """The inputs whose limit is the length at which their function truncates texts."""
+    has_transform: bool = True
+    """If not, `inputs` are those of `record`, and the arguments in `layout` no longer name them; see `direct`."""
 
     @property
     def is_batched(self) -> bool:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.functions.layout import MemberLayout
@@ -58,6 +59,8 @@ class StoredMember:
     inputs: Sequence[str] | None = None
     """The inputs that the file takes, if those are not all that its function returns."""
     warnings: Sequence[str] = ()
+    features: Sequence[Feature] | None = None
+    """For a tabular format, the features that its backend matches to columns."""
 
 
 @contextmanager

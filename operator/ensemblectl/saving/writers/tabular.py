@@ -96,20 +96,21 @@ def _write_booster(task: Task, library: str) -> StoredMember:
         model.save_model(str(path))
     backend = get_backend(name)
     assert isinstance(backend, TabularBackend)
-    return StoredMember(path, {"format": name}, _find_settings(task, backend.parse(path, 1)))
+    settings, features = _find_settings(task, backend.parse(path, 1))
+    return StoredMember(path, {"format": name}, settings, features=features)
 
 
 def _write_pickle(task: Task) -> StoredMember:
-    settings = _find_settings(task, _describe(task.model.model))
+    settings, features = _find_settings(task, _describe(task.model.model))
     pickled = pickle_estimator(_copy_as_it_predicts(task.model.model))
     path = task.make_path(".pkl")
     path.write_bytes(pickled.content)
     source = {"format": ModelFormat.SKLEARN, "allow_pickle": True, "trained_with": pickled.header.pins}
-    return StoredMember(path, source, settings)
+    return StoredMember(path, source, settings, features=features)
 
 
-def _find_settings(task: Task, estimator: Estimator) -> dict[str, Any]:
-    """Return the fields of the member with which the runtime reproduces the live model.
+def _find_settings(task: Task, estimator: Estimator) -> tuple[dict[str, Any], Sequence[Feature]]:
+    """Return the fields of the member with which the runtime reproduces the live model, and its features.
 
     Raises:
         UnsuitableError: There are none.
@@ -125,11 +126,13 @@ def _find_settings(task: Task, estimator: Estimator) -> dict[str, Any]:
     causes = []
     for settings in candidates:
         try:
-            _check_predictions(task, estimator, settings)
+            member = Member.model_construct(name=task.model.member, **settings)
+            model = TabularModel(estimator, member, task.inputs, task.outputs)
+            _check_predictions(task, model)
         except Exception as error:  # the libraries raise arbitrary exceptions
             causes.append(str(error) if isinstance(error, UnsuitableError) else summarize_error(error))
         else:
-            return settings
+            return settings, model.estimator.features
     raise UnsuitableError(causes[-1])
 
 
@@ -137,9 +140,7 @@ def _spell_categories(categories: Sequence[Any]) -> tuple[str, ...]:
     return tuple(str(value).lower() if isinstance(value, bool) else str(value) for value in categories)
 
 
-def _check_predictions(task: Task, estimator: Estimator, settings: dict[str, Any]) -> None:
-    member = Member.model_construct(name=task.model.member, **settings)
-    model = TabularModel(estimator, member, task.inputs, task.outputs)
+def _check_predictions(task: Task, model: TabularModel) -> None:
     for example in task.examples:
         actual = model.predict([example.inputs[spec.name] for spec in task.inputs])
         check_outputs(example.outputs, actual, tolerances.TABULAR.relative)
