@@ -316,6 +316,8 @@ def _suggests_free_text(uses: Sequence[ColumnUse], data: SampleColumn | None) ->
     """Return whether no string of the sample's first rows repeats, or without a sample, a class declares a String."""
     if data is None:
         return any(use.model.signature.class_name is not None for use in uses)
+    if data.type is not ColumnType.STRING:  # dates and numbers are short, also if the code takes them as strings
+        return False
     strings = list(filter(None, data.values))
     return len(set(strings)) == len(strings)
 
