@@ -19,12 +19,12 @@ from pydantic import ValidationError
 from sklearn.linear_model import LinearRegression
 from sklearn.preprocessing import FunctionTransformer
 
+from ensemble_runtime import saved_objects
 from ensemble_runtime.config import Cell, Device, Member, ModelSource, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.supervise.supervisor import fetch_models
-from ensemble_runtime.tables import saved_objects
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.versions.files import read_file_versions
 from ensemble_runtime.versions.installed import describe_mismatch
