@@ -47,7 +47,7 @@ def infer_type_of_values(values: Iterable[Any], string_type: ColumnType = Column
         string_type: String, or Text if the empty string is a value.
 
     Raises:
-        ColumnTypeError: A value is no scalar, or strings, numbers and dates are mixed.
+        ColumnTypeError: A value is not a scalar, or strings, numbers and dates are mixed.
     """
     types = set()
     for value_class in set(map(type, values)):

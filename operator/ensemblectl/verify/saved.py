@@ -40,7 +40,7 @@ CHANGED = "the members, weights or functions have changed since `save`, so its r
 
 @dataclass(frozen=True)
 class SavedResults:
-    """What `save` has stored for an ensemble."""
+    """The results that `save` has stored for an ensemble."""
 
     samples: Samples
     is_current: bool

@@ -69,7 +69,7 @@ class ClockUse:
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """What the stored requests apply to; see `verification.digests`."""
+    """The steps that the stored requests apply to; see `verification.digests`."""
 
     transforms: str | None = None
     saved_ensemble: str | None = None

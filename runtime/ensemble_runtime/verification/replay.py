@@ -24,9 +24,9 @@ class Replay:
                 self.stored_rows.append(take_row(batch.inputs, row))
                 self._stored_outputs.append(take_row(batch.outputs, row))
         self.rows: list[Tensors] = []
-        """What the preprocessing has returned."""
+        """The rows that the preprocessing has returned."""
         self.results: Tensors = {}
-        """What the postprocessing has returned, with a batch axis."""
+        """The results that the postprocessing has returned, with a batch axis."""
         self.error: str | None = None
         self.lacks_dependency = False
         """Whether `error` is about a package or a file, and therefore not about this request."""

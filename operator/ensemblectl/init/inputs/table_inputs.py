@@ -88,8 +88,9 @@ def _build_tensors(
 ) -> list[tuple[EnsembleTensor, list[TypedColumn]]]:
     """Return each input with its columns. All elements of a BYTES input take `maxBytes`, so long ones are apart."""
     numbers = [column for column in columns if not column.is_text]
-    short = [column for column in columns if column.is_text and not column.is_long]
-    long = [column for column in columns if column.is_text and column.is_long]
+    strings = [column for column in columns if column.is_text]
+    short = [column for column in strings if not column.is_long]
+    long = [column for column in strings if column.is_long]
     tensors = []
     if numbers:
         tensors.append((_build_numeric_tensor(models, numbers), numbers))
