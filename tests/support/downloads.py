@@ -68,6 +68,8 @@ SLOW: Providers = {
     "mlflow-server": third_party.provide_mlflow_server,
     "shap": third_party.provide_shap,
     "xgboost-2": third_party.provide_xgboost_2,
+    "torch-libraries": third_party.provide_torch_libraries,
+    "keras-2": third_party.provide_keras_2,
     "azurite": third_party.provide_azurite,
     "gcs": third_party.provide_gcs,
     "go-client": third_party.provide_go_client,

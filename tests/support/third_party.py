@@ -70,6 +70,17 @@ def provide_shap() -> Path:
     return provide_environment(SHAP, "matplotlib") / "python"
 
 
+def provide_torch_libraries() -> Path:
+    """Return a Python that has Lightning, segmentation_models_pytorch, torch_geometric and this checkout."""
+    libraries = ("lightning==2.6.6", "segmentation-models-pytorch==0.6.0", "torch-geometric==2.8.1")
+    return provide_environment(*libraries) / "python"
+
+
+def provide_keras_2() -> Path:
+    """Return a Python that has Keras 2, TensorFlow and this checkout."""
+    return provide_environment("tf-keras==2.22.0") / "python"
+
+
 def provide_azurite() -> Path | None:
     """Return Azurite's blob server, or None if installing it would need npm."""
     folder = CACHE.parent / "servers" / AZURITE
