@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -13,6 +13,7 @@ from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import Array, ValuePair
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.tolerances import Tolerance, is_reduced_precision
+from ensemble_runtime.tables.json_values import JsonPath, pair_json_leaves
 
 Results = Mapping[str, Sequence[Array] | Array]
 """By name, the value of each record of one request."""
@@ -73,6 +74,8 @@ class PairedValues:
     """The record that each pair belongs to."""
     expected: list[Array] = field(default_factory=list)
     actual: list[Array] = field(default_factory=list)
+    is_json: bool = False
+    """Whether each value is a JSON text. Its floats then have the tolerance, and all else must be equal."""
 
     def add(self, record: int, expected: Array, actual: Array) -> None:
         """Append one row, or the result of one record."""
@@ -82,6 +85,18 @@ class PairedValues:
 
     def compare(self, tolerance: Tolerance, find: FindMismatches = find_mismatches) -> Comparison:
         """Return the comparison, whose rows are the records."""
+        mismatched, largest = self._compare_json(tolerance) if self.is_json else self._compare_arrays(tolerance, find)
+        return Comparison(
+            output=self.name,
+            rows=len(set(self.records)),
+            tolerance=tolerance.relative,
+            largest_difference=largest,
+            mismatched_rows=tuple(sorted({self.records[row] for row in mismatched})),
+            is_mismatch=len(mismatched) > tolerance.count_allowed_outliers(len(self.records)),
+        )
+
+    def _compare_arrays(self, tolerance: Tolerance, find: FindMismatches) -> tuple[list[int], float]:
+        """Return the positions of the pairs that differ, and the largest difference."""
         rows_by_shape: dict[tuple[int, ...], list[int]] = {}
         mismatched = []
         for row, (expected, actual) in enumerate(zip(self.expected, self.actual, strict=True)):
@@ -96,14 +111,39 @@ class PairedValues:
             pair = ValuePair(expected, actual)
             largest = max(largest, float(pair.measure_differences().max()))
             mismatched += np.array(rows)[find(pair, tolerance.relative)].tolist()
-        return Comparison(
-            output=self.name,
-            rows=len(set(self.records)),
-            tolerance=tolerance.relative,
-            largest_difference=largest,
-            mismatched_rows=tuple(sorted({self.records[row] for row in mismatched})),
-            is_mismatch=len(mismatched) > tolerance.count_allowed_outliers(len(self.records)),
-        )
+        return mismatched, largest
+
+    def _compare_json(self, tolerance: Tolerance) -> tuple[list[int], float]:
+        """Compare the floats under each key as a result of their own, so that a price does not excuse a score."""
+        floats_by_keys: dict[JsonPath, PairedValues] = {}
+        mismatched = set()
+        for row, (expected, actual) in enumerate(zip(self.expected, self.actual, strict=True)):
+            leaves = pair_json_leaves(expected.item(), actual.item())
+            if leaves is None:
+                mismatched.add(row)
+                continue
+            for path, stored, computed in leaves:
+                types = {type(stored), type(computed)}
+                if types in ({float}, {float, int}):
+                    keys = tuple(key for key in path if isinstance(key, str))
+                    floats = floats_by_keys.setdefault(keys, PairedValues(self.name))
+                    floats.add(row, np.array(stored, float), np.array(computed, float))
+                elif len(types) > 1 or stored != computed:
+                    mismatched.add(row)
+
+        largest = np.inf if mismatched else 0.0
+        for floats in floats_by_keys.values():
+            comparison = floats.compare(tolerance)
+            mismatched.update(comparison.mismatched_rows)
+            largest = max(largest, comparison.largest_difference)
+        return sorted(mismatched), largest
+
+
+def is_same_result(expected: Array, actual: Array, tolerance: Tolerance, *, is_json: bool = False) -> bool:
+    """Return whether two values of one record's result agree. Floats have the tolerance, also inside JSON."""
+    paired = PairedValues("", is_json=is_json)
+    paired.add(0, expected, actual)
+    return not paired.compare(tolerance).mismatched_rows
 
 
 def decode_texts(values: Array) -> Array:
@@ -117,9 +157,11 @@ def decode_texts(values: Array) -> Array:
     return np.array(texts, object).reshape(values.shape)
 
 
-def pair_results(requests: Sequence[StoredRequest], served: Sequence[Results]) -> list[PairedValues]:
+def pair_results(
+    requests: Sequence[StoredRequest], served: Sequence[Results], json_names: Collection[str] = ()
+) -> list[PairedValues]:
     """Pair each stored result with the served one. `served` has the response to each request."""
-    pairs = [PairedValues(name) for name in requests[0].results]
+    pairs = [PairedValues(name, is_json=name in json_names) for name in requests[0].results]
     for request, response in zip(requests, served, strict=True):
         for paired in pairs:
             for expected, actual in zip(request.results[paired.name], response[paired.name], strict=True):

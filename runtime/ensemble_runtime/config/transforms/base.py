@@ -7,11 +7,11 @@ derive the request signature. Its `transforms.base.Transform` runs in the worker
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar, Self, cast
+from typing import Annotated, ClassVar, Literal, Self, cast
 
-from pydantic import StringConstraints
+from pydantic import StringConstraints, model_validator
 
-from ensemble_runtime.config.base import Schema, optional
+from ensemble_runtime.config.base import ColumnType, Schema, optional
 from ensemble_runtime.config.member import TensorSpec
 
 _MediaType = Annotated[str, StringConstraints(pattern=r"^[a-z]+/[a-z0-9.+*-]+$", max_length=128)]
@@ -37,11 +37,28 @@ class ItemSpec(TensorSpec):
         max_length=16,
     )
     on_request: bool | None = optional("For an output: it is computed only if a request names it.")
+    encoding: Literal["JSON"] | None = optional(
+        "Each element is the text of a JSON value, such as a list of objects. `:predict` and `/invocations` take and "
+        "return the value itself. An input needs Text columns, and an output the datatype BYTES and the shape []."
+    )
+
+    @model_validator(mode="after")
+    def _check_encoding(self) -> Self:
+        has_text_columns = len(self.shape) == 1 and set(self.column_types or ()) == {ColumnType.TEXT}
+        holds_texts = self.text and not self.media_types and (has_text_columns or not self.shape)
+        if self.is_json and not holds_texts:
+            raise ValueError("`encoding`: expected the datatype BYTES, with Text columns or the shape []; remove it")
+        return self
 
     @classmethod
     def from_tensor(cls, spec: TensorSpec) -> Self:
         """Return the spec of an item that is one row of a tensor."""
         return cast(Self, cls.model_construct(spec.model_fields_set, **dict(spec)))
+
+    @property
+    def is_json(self) -> bool:
+        """Whether each element is the text of a JSON value."""
+        return self.encoding is not None
 
     @property
     def is_file(self) -> bool:

@@ -1,0 +1,151 @@
+"""Converts between Python values and the JSON texts of a tensor with `encoding: JSON`. Pure.
+
+Such a tensor carries what no datatype holds: nested values, and scalars such as a `Decimal`. The text has no type
+tags, so it is what a client would write by hand. `value_types` restores the Python types of a record.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+from base64 import b64encode
+from collections.abc import Iterator, Mapping, Set
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+
+MAX_DEPTH = 32
+"""The limit on the levels of arrays and objects in one value."""
+BASE64_KEY = "b64"
+"""The key of an object that stands for binary data."""
+
+JsonPath = tuple[str | int, ...]
+
+_NULL_CLASSES = ("NoneType", "NAType", "NaTType", "MaskedConstant")
+"""pandas is optional, so its classes are recognized by name."""
+_dump_plain = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
+
+class JsonValueError(ValueError):
+    """A value has no JSON form, or is nested too deeply."""
+
+
+class JsonText(str):
+    """The text of a JSON value, which a writer of JSON must not quote."""
+
+    __slots__ = ()
+
+
+def dump_json(value: Any, *, allow_nan: bool = False, levels: int = MAX_DEPTH) -> JsonText:
+    """Return a value as JSON. Without `allow_nan`, NaN and infinity become null.
+
+    Raises:
+        JsonValueError: It holds an object of an unknown class, or has more than so many levels.
+    """
+    return JsonText(_dump(value, allow_nan, levels))
+
+
+def _dump(value: Any, allow_nan: bool, levels: int) -> str:
+    if value is None or isinstance(value, str | int):
+        return _dump_plain(value)
+    if isinstance(value, Decimal) and value.is_finite():
+        return str(value)  # with all its digits, which the `json` module cannot write
+    if isinstance(value, float | Decimal):
+        if math.isfinite(value):
+            return repr(float(value))
+        return _dump_plain(float(value)) if allow_nan else "null"
+    if not isinstance(value, list | tuple | Mapping):
+        return _dump(_simplify(value), allow_nan, levels)
+
+    if not levels:
+        raise JsonValueError(f"expected at most {MAX_DEPTH} levels of nesting")
+    if not isinstance(value, Mapping):
+        return "[" + ",".join([_dump(item, allow_nan, levels - 1) for item in value]) + "]"
+    entries = []
+    for key, item in value.items():
+        entries.append(f"{_dump_plain(spell_key(key))}:{_dump(item, allow_nan, levels - 1)}")
+    return "{" + ",".join(entries) + "}"
+
+
+def spell_key(key: Any) -> str:
+    """Return the key of a mapping as that of a JSON object."""
+    if isinstance(key, str):
+        return key
+    text = dump_json(key)
+    return str(json.loads(text) if text.startswith('"') else text)
+
+
+def _simplify(value: Any) -> Any:
+    """Return the value in a form that is one step closer to JSON."""
+    class_name = type(value).__name__
+    if class_name in _NULL_CLASSES:
+        return None
+    if isinstance(value, np.datetime64 | np.timedelta64):
+        return _simplify_numpy_time(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, timedelta):
+        microseconds = value // timedelta(microseconds=1)
+        return _spell_duration(1000 * microseconds + getattr(value, "nanoseconds", 0))
+    if isinstance(value, UUID | complex) or class_name == "Period":
+        return str(value)
+    if class_name == "Interval":
+        return [value.left, value.right]
+    if isinstance(value, bytes):
+        return {BASE64_KEY: b64encode(value).decode()}
+    if isinstance(value, np.floating):
+        return float(value)
+    return value.value if isinstance(value, Enum) else _simplify_container(value)
+
+
+def _simplify_numpy_time(value: Any) -> str | None:
+    if np.isnat(value):
+        return None
+    if isinstance(value, np.datetime64):
+        return str(value)
+    return _spell_duration(int(value.astype("timedelta64[ns]")))
+
+
+def _spell_duration(nanoseconds: int) -> str:
+    """Return a duration in ISO 8601."""
+    sign = "-" if nanoseconds < 0 else ""
+    seconds = Decimal(abs(nanoseconds)) / 10**9
+    return f"{sign}PT{seconds:f}S"
+
+
+def _simplify_container(value: Any) -> Any:
+    if isinstance(value, Set):
+        return sorted(value, key=dump_json)  # the order of a set differs between processes
+    if isinstance(value, np.ndarray) and value.dtype.kind in "Mm":  # `tolist` would turn nanoseconds into integers
+        return list(value) if value.ndim else value[()]
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if hasattr(type(value), "iterrows"):
+        return value.to_dict("records")
+    for method in ("tolist", "to_list", "to_dicts", "model_dump"):  # arrays, Polars and pydantic
+        if hasattr(type(value), method):
+            return getattr(value, method)()
+    raise JsonValueError(f"got a {type(value).__name__}, expected numbers, strings, dates, None, lists or mappings")
+
+
+def list_json_leaves(value: Any, path: JsonPath = ()) -> Iterator[tuple[JsonPath, Any]]:
+    """Yield each scalar and each empty container of a parsed value, with the keys and positions that lead to it."""
+    if not isinstance(value, dict | list) or not value:
+        yield path, value
+        return
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        yield from list_json_leaves(item, (*path, key))
+
+
+def pair_json_leaves(expected: str, actual: str) -> list[tuple[JsonPath, Any, Any]] | None:
+    """Return the path and both values of each leaf, or None if the texts differ in their keys or lengths."""
+    expected_leaves = dict(list_json_leaves(json.loads(expected)))
+    actual_leaves = dict(list_json_leaves(json.loads(actual)))
+    if expected_leaves.keys() != actual_leaves.keys():
+        return None
+    return [(path, value, actual_leaves[path]) for path, value in expected_leaves.items()]
