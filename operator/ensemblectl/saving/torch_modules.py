@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from copy import deepcopy
 from types import CellType, FunctionType
@@ -10,10 +10,9 @@ from typing import Any
 
 import torch
 
+from ensemble_runtime.devices.torch_placement import HALF_DTYPES, list_tensors
+
 _PARALLEL_WRAPPERS = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
-HALF_DTYPES = (torch.float16, torch.bfloat16)
-_CONTAINER_DEPTH = 3
-"""A hook keeps its tensors in a list or a dictionary, which may be nested, or even hold itself."""
 
 
 def unwrap_module(module: Any) -> Any:
@@ -43,29 +42,24 @@ def copy_for_inference(module: Any) -> Any:
         elif "forward" in vars(parent):
             vars(parent)["forward"] = _rebind_function(vars(parent)["forward"], memo)
     copy.cpu().eval()
-    has_halves = any(parameter.dtype in HALF_DTYPES for parameter in copy.parameters())
-    return copy.float() if has_halves else copy
+    return copy.float() if has_halves(module) else copy
+
+
+def has_halves(module: Any) -> bool:
+    """Return whether some of a module's weights have 16 bits."""
+    return any(parameter.dtype in HALF_DTYPES for parameter in module.parameters())
 
 
 def _copy_tensors(module: Any) -> dict[int, Any]:
     """Return a memo for `deepcopy`, which would allocate on the GPU, and rejects the results of `weight_norm`."""
-    tensors = [*module.parameters(), *module.buffers()]
-    for part in module.modules():
-        tensors += _find_tensors(vars(part), _CONTAINER_DEPTH)
+    widens_halves = has_halves(module)
     memo = {}
-    for tensor in {id(tensor): tensor for tensor in tensors}.values():
-        copy = tensor.detach().to("cpu", copy=True)
+    for tensor in list_tensors(module):
+        dtype = torch.float32 if widens_halves and tensor.dtype in HALF_DTYPES else tensor.dtype
+        copy = tensor.detach().to("cpu", dtype, copy=True)
         is_parameter = isinstance(tensor, torch.nn.Parameter)
         memo[id(tensor)] = torch.nn.Parameter(copy, requires_grad=False) if is_parameter else copy
     return memo
-
-
-def _find_tensors(value: Any, depth: int) -> Iterator[Any]:
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif depth and isinstance(value, dict | list | tuple):
-        for child in value.values() if isinstance(value, dict) else value:
-            yield from _find_tensors(child, depth - 1)
 
 
 def _rebind_function(function: Any, memo: dict[int, Any]) -> Any:

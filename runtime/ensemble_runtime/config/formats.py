@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Protocol
 
 from pydantic import AfterValidator, StringConstraints
 
@@ -153,6 +153,26 @@ def format_info(name: str) -> FormatInfo:
     A plug-in that registers no `FormatInfo`, or is not installed here, gets the defaults and its name as the suffix.
     """
     return _BUILT_IN.get(name) or _plugin_info(name)
+
+
+SAVED_TORCH_CLASS = "SavedTorchMember"
+"""The `className` of a Python member in which `save` has stored torch code that runs on any device."""
+_SAVED_TORCH = replace(
+    _BUILT_IN[ModelFormat.PYTHON], extra="torch", image="full", has_global_tf32=True, gpu_framework="torch"
+)
+
+
+class _Source(Protocol):
+    @property
+    def format(self) -> str: ...
+
+    @property
+    def class_name(self) -> str | None: ...
+
+
+def source_info(source: _Source) -> FormatInfo:
+    """Return the description of a model's format, with the library that a saved Python member is known to need."""
+    return _SAVED_TORCH if source.class_name == SAVED_TORCH_CLASS else format_info(source.format)
 
 
 def list_format_modules(name: str, *, is_pickled: bool = False) -> tuple[str, ...]:

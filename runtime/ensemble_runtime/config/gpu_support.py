@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.formats import format_info, source_info
 from ensemble_runtime.config.member import Member
 from ensemble_runtime.util.installation import suggest_extras
 
@@ -111,7 +111,8 @@ def get_framework(model_format: str) -> str | None:
 
 def list_frameworks(members: Iterable[Member]) -> frozenset[str]:
     """Return the frameworks that compute the members and their preprocessing."""
-    return frozenset(name for member in members for source in member.sources if (name := get_framework(source.format)))
+    frameworks = {source_info(source).gpu_framework for member in members for source in member.sources}
+    return frozenset(filter(None, frameworks))
 
 
 def explain_unsupported_system() -> str | None:

@@ -16,7 +16,7 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     TensorSpec,
 )
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.config.fusion import computed_cells, partial_sum_leaders
 from ensemble_runtime.config.sharding import expand_config, shard_summed_members
 from ensemble_runtime.config.stacking import is_stacked
@@ -195,7 +195,7 @@ def can_share_gpu_process(members: Sequence[Member]) -> bool:
 
     Members whose library has a process-wide TF32 switch must agree on its setting.
     """
-    strict = {m.precision is Precision.FP32_STRICT for m in members if format_info(m.model.format).has_global_tf32}
+    strict = {m.precision is Precision.FP32_STRICT for m in members if source_info(m.model).has_global_tf32}
     return len(strict) <= 1
 
 

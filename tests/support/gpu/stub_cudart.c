@@ -59,7 +59,11 @@ void *stub_stream(void *stream) {
 /* During a capture, no thread may synchronize the device, or allocate or free its memory. */
 static int forbidden(void) { return stub_capturing() && !relaxed ? cudaErrorStreamCaptureUnsupported : 0; }
 
-cudaError_t cudaGetDeviceCount(int *count) { *count = 1; return 0; }
+cudaError_t cudaGetDeviceCount(int *count) {
+    const char *visible = getenv("CUDA_VISIBLE_DEVICES");
+    *count = !visible || *visible;
+    return *count ? 0 : cudaErrorNoDevice;
+}
 cudaError_t cudaGetDevice(int *device) { *device = 0; return 0; }
 cudaError_t cudaSetDevice(int device) { enter(); return ended(device ? cudaErrorInvalidDevice : 0); }
 cudaError_t cudaDriverGetVersion(int *version) { *version = CUDART_VERSION; return 0; }

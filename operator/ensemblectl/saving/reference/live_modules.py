@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 import torch
 
 from ensemble_runtime.compare import tolerances
+from ensemble_runtime.devices.torch_placement import HALF_DTYPES
 from ensemble_runtime.functions.structures import flatten_arguments, rebuild
-from ensemblectl.saving.torch_modules import HALF_DTYPES, unwrap_module
+from ensemblectl.saving.torch_modules import unwrap_module
 
 
 class _Convention(NamedTuple):
@@ -81,7 +82,7 @@ class LiveModule:
         structure, leaves = flatten_arguments((args, kwargs))
         own_args, own_kwargs = rebuild(structure, [self._move(leaf, convention.dtype) for leaf in leaves])
         autocast = torch.autocast(self._device.type, convention.dtype) if convention.uses_autocast else nullcontext()
-        with autocast, _skip_compilation():
+        with autocast, skip_compilation():
             return self._module(*own_args, **own_kwargs)
 
     def _move(self, leaf: Any, dtype: Any) -> Any:
@@ -111,8 +112,8 @@ def _is_training(module: Any) -> bool:
     return bool(getattr(module, "training", False))  # frozen TorchScript has no mode
 
 
-def _skip_compilation() -> AbstractContextManager[Any]:
-    """A compiled part would be compiled again for each new size."""
+def skip_compilation() -> AbstractContextManager[Any]:
+    """Run compiled parts eagerly. They would be compiled again for each new size."""
     if "torch._dynamo" not in sys.modules:  # nothing is compiled, and the import takes seconds
         return nullcontext()
     stance: AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")

@@ -1,0 +1,52 @@
+"""Places the torch code and tensors of a notebook on another device. Code without torch does not import it."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import sys
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import IO, Any
+
+
+@dataclass(frozen=True)
+class Placement:
+    """What the notebook's GPU and its 16-bit floats stand for."""
+
+    device: str = "cpu"
+    widens_halves: bool = False
+    """Whether FP16 and BF16 mean FP32, because the weights are converted to that."""
+
+
+ON_CPU = Placement()
+
+
+def apply_placement(placement: Placement = ON_CPU) -> AbstractContextManager[Any]:
+    """Return a context in which this thread's calls of torch follow a placement."""
+    if sys.modules.get("torch") is None:
+        return nullcontext()
+    from ensemble_runtime.devices.torch_placement import PlacementMode
+
+    return PlacementMode(placement)
+
+
+def load_pickle(file: IO[bytes], placement: Placement) -> Any:
+    """Load a trusted pickle, with the tensors that were on a GPU on the placement's device."""
+    return _Unpickler(file, placement).load()
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, file: IO[bytes], placement: Placement) -> None:
+        super().__init__(file)
+        self._placement = placement
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch.storage", "_load_from_bytes"):  # it has no `map_location`
+            return self._load_storage
+        return super().find_class(module, name)
+
+    def _load_storage(self, content: bytes) -> Any:
+        from ensemble_runtime.devices.torch_placement import load_storage
+
+        return load_storage(io.BytesIO(content), self._placement)
