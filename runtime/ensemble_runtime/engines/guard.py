@@ -166,9 +166,12 @@ class GuardedModel:
         outputs = [output.copy() for output in outputs]  # the two models may share buffers
         expected = self.reference.predict(inputs)
         guard.compare(expected, outputs, finished)
+        if guard.is_demoted:
+            outputs = expected
+        del expected  # its pages can only be returned once it is freed
         if sum(output.nbytes for output in outputs) >= _LARGE_SAMPLE_BYTES:
             return_free_pages()
-        return expected if guard.is_demoted else outputs
+        return outputs
 
     def _predict_unsupported(self, inputs: Sequence[Array]) -> list[Array]:
         """Use the reference. INT8 differs visibly from it, so there one row's NaN must not change the other rows."""

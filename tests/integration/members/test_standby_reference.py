@@ -198,6 +198,10 @@ def test_idle_engine_keeps_neither_its_large_output_nor_the_heap_of_a_sample(
     assert isinstance(model, GuardedModel)
     monkeypatch.setattr(EngineGuard, "is_sample_due", lambda *_: True)
     row = np.ones((1, 1, 1024, 2048), np.float32)
+    # glibc puts even a large array into a gap of the heap, if there is one, and then keeps its pages when it is freed.
+    blocks = [np.empty(2**16, np.uint8) for _ in range(2**14)]
+    blocks.sort(key=lambda block: block.ctypes.data)
+    del blocks[:-1]
     trim_heap()
     # This copy is the caller's. If it were freed now, its pages could stay in a gap of the test process's heap.
     (output,) = model.predict([row])
