@@ -38,6 +38,7 @@ from ensemble_operator.controller.reconcile.context import Context
 from ensemble_operator.controller.reconcile.ensembles import EnsembleSyncer
 from ensemble_operator.controller.reconcile.inventory_store import InventoryStore
 from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
+from ensemble_operator.controller.reconcile.new_nodes import NewNodeReader
 from ensemble_operator.controller.reconcile.orphans import adopt_orphans
 from ensemble_operator.controller.reconcile.scope import Scope
 from ensemble_operator.controller.reconcile.snapshots import OWNED_RESOURCES, take_snapshots
@@ -69,6 +70,7 @@ class CycleRunner:
         self._is_first = True
         self.ensembles = EnsembleSyncer(context, memory)
         self._inventory = InventoryStore(context)
+        self._new_nodes = NewNodeReader(context)
         self._profiling = ProfilingManager()
         self._preemptor = Preemptor(kube, cache)
         self._claims = SharedClaims(kube, cache, context.pod_settings)
@@ -89,6 +91,7 @@ class CycleRunner:
 
         # 1. Observe.
         await adopt_orphans(context, self._scope)
+        await self._new_nodes.refresh_nodes()
         state = self._collect_state(self._started)
 
         # 2. Decide.
@@ -214,6 +217,7 @@ class CycleRunner:
     async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""
         context = self._context
+        await self._new_nodes.refresh_nodes()
         waiting = [request for snapshot in snapshots for request in self._list_profiling_requests(snapshot)]
         self._record_failed_profilers()
         namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in context.cache.all(resource)}
