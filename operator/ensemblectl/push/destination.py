@@ -50,22 +50,22 @@ def warn_if_password_expires(destination: str, *, has_secret: bool) -> None:
     """Warn if pods may depend on a short-lived password of a registry. Nothing renews the one in their Secret."""
     if not destination.startswith("oci://"):
         return
-    host = destination.split("/")[2]
+    host, _, repository = destination.removeprefix("oci://").partition("/")
     if re.fullmatch(_PRIVATE_ECR, host):
         warn(
             "ECR's passwords expire after 12 hours, so pods that start later cannot download the files; push to a "
             "bucket (s3://), which pods read with a workload identity"
         )
-    elif has_secret and _has_temporary_login(host):
+    elif has_secret and _has_temporary_login(host, repository):
         warn(
             f"your login for {host} expires, so with a copy of it in --secret, later pods cannot download the files; "
             "push to a bucket, which pods read with a workload identity, or give them a long-lived password"
         )
 
 
-def _has_temporary_login(host: str) -> bool:
+def _has_temporary_login(host: str, repository: str) -> bool:
     with storage_errors(f"oci://{host}"):
-        login = find_login(host)
+        login = find_login(host, repository)
     return bool(login.identity_token or login.registry_token) or login.user in _ACCESS_TOKEN_USERS
 
 

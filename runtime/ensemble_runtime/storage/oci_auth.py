@@ -44,6 +44,7 @@ class Authenticator:
     def __init__(self, host: str, repository: str, send: Callable[[TokenRequest], bytes], *, for_push: bool) -> None:
         """`send` returns the body of a successful response, and raises the caller's own error for any other."""
         self._host = host
+        self._repository = repository
         self._send = send
         self._for_push = for_push
         # As in Docker, the challenge's scope is ignored. Some registries grant nothing for a new repository unless
@@ -60,7 +61,7 @@ class Authenticator:
             TokenError: The token service has no TLS, or returns no token.
             ModelUnavailableError: A Docker configuration is invalid.
         """
-        login = find_login(self._host)  # each time, because a helper renews its short-lived passwords
+        login = find_login(self._host, self._repository)  # each time, because a helper renews its passwords
         self._secrets |= {login.password, login.identity_token, login.basic_authorization.removeprefix("Basic ")}
         bearer = _BEARER.search(challenge)
         if bearer is None:
@@ -109,7 +110,7 @@ class Authenticator:
         """
         if self._for_push or login == ANONYMOUS or resolve_host(service) == self._host:
             return True
-        return find_login(service) == login
+        return find_login(service, self._repository) == login
 
 
 def _parse_parameters(text: str) -> dict[str, str]:

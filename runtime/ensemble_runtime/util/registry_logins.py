@@ -72,34 +72,37 @@ def is_plain_http(host: str) -> bool:
 
 
 def _read_configurations() -> dict[str, str]:
-    """Return the configurations of Docker, and then that of Podman and Buildah, as JSON by their origin."""
+    """Return the configurations of Docker, and then those of Podman and Buildah, as JSON by their origin."""
     texts = {name: os.environ[name] for name in _CONFIG_VARIABLES if os.environ.get(name)}
     docker_file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker", "config.json")
     with contextlib.suppress(FileNotFoundError):
         texts[str(docker_file)] = docker_file.read_text(errors="replace")
-    podman_file = _locate_podman_logins()
-    with contextlib.suppress(FileNotFoundError, PermissionError):  # /run/containers may belong to root
-        texts[str(podman_file)] = podman_file.read_text(errors="replace")
+    for podman_file in _list_podman_files():
+        with contextlib.suppress(FileNotFoundError, PermissionError):  # /run/containers may belong to root
+            texts[str(podman_file)] = podman_file.read_text(errors="replace")
     return texts
 
 
-def _locate_podman_logins() -> Path:
+def _list_podman_files() -> list[Path]:
+    """Return the files of containers-auth.json(5). Podman writes the first on Linux, and the second on macOS."""
     if file := os.environ.get("REGISTRY_AUTH_FILE"):
-        return Path(file)
-    if folder := os.environ.get("XDG_RUNTIME_DIR"):
-        return Path(folder, "containers", "auth.json")
-    return Path(f"/run/containers/{os.getuid()}/auth.json")
+        return [Path(file)]
+    runtime_file = Path(f"/run/containers/{os.getuid()}/auth.json")
+    if runtime_folder := os.environ.get("XDG_RUNTIME_DIR"):
+        runtime_file = Path(runtime_folder, "containers", "auth.json")
+    config_folder = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
+    return [runtime_file, Path(config_folder, "containers", "auth.json")]
 
 
-def find_login(host: str) -> Login:
-    """Return the login for a host from the first configuration that has one.
+def find_login(host: str, repository: str = "") -> Login:
+    """Return the login for a host's repository from the first configuration that has one.
 
     Raises:
         ModelUnavailableError: A configuration is invalid.
     """
     for source, text in _read_configurations().items():
         try:
-            login = _read_login(text, resolve_host(host))
+            login = _read_login(text, resolve_host(host), repository)
         except (ValueError, TypeError, AttributeError, RecursionError):
             raise ModelUnavailableError(f'{source}: invalid; expected {{"auths": {{HOST: {{"auth": ...}}}}}}') from None
         if login != ANONYMOUS:
@@ -107,27 +110,36 @@ def find_login(host: str) -> Login:
     return ANONYMOUS
 
 
-def _read_login(text: str, host: str) -> Login:
+def _read_login(text: str, host: str, repository: str) -> Login:
     """Search a configuration in Docker's order: the host's helper or else the default one, and then `auths`."""
     configuration = json.loads(text)
-    helpers = _select_entries(configuration.get("credHelpers") or {}, host)
+    helpers = _select_entries(configuration.get("credHelpers") or {}, host, repository)
     helper = helpers[0] if helpers else configuration.get("credsStore")  # an empty name selects `auths`
     if helper and (login := _run_helper(helper, host)) != ANONYMOUS:
         return login
-    for entry in _select_entries(configuration.get("auths") or {}, host):
+    for entry in _select_entries(configuration.get("auths") or {}, host, repository):
         if (login := _parse_entry(entry)) != ANONYMOUS:
             return login
     return ANONYMOUS
 
 
-def _select_entries(entries: Mapping[str, _Value], host: str) -> list[_Value]:
-    """Return the values for a host, beginning with its own key. Other keys may be URLs on that host."""
-    selected = []
+def _select_entries(entries: Mapping[str, _Value], host: str, repository: str) -> list[_Value]:
+    """Return the values for a host, beginning with the most specific key for the repository.
+
+    Podman has a key for each namespace. Docker ignores a key's path, so the host's other keys count too, but last.
+    """
+    specificity = {}
     for key in sorted(entries, key=lambda key: key != host):
-        key_host = key.split("://")[-1].partition("/")[0]
-        if resolve_host(key_host) == host:
-            selected.append(entries[key])
-    return selected
+        key_host, _, path = key.split("://")[-1].rstrip("/").partition("/")
+        if resolve_host(key_host) != host:
+            continue
+        if f"{repository}/".startswith(f"{path}/"):
+            specificity[key] = len(path)
+        elif not path or "://" in key:
+            specificity[key] = 0
+        else:
+            specificity[key] = -1
+    return [entries[key] for key in sorted(specificity, key=lambda key: -specificity[key])]
 
 
 def _parse_entry(entry: Mapping[str, str]) -> Login:

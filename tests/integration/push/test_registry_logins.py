@@ -262,6 +262,28 @@ def test_file_is_used_if_the_helper_has_no_login(
     assert "hidden" not in caplog.text
 
 
+def test_login_of_the_most_specific_namespace_is_used() -> None:
+    logins = {"a.example/team": "team:1", "a.example": "host:2", "a.example/team/prod": "prod:3"}
+    configure(**json.loads(docker_config(logins)))
+
+    repositories = ("team", "team/test", "team/prod/models", "teams", "")
+    assert [find_login("a.example", name).user for name in repositories] == ["team", "team", "prod", "host", "host"]
+
+
+def test_podman_logins_are_read_from_both_of_its_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("REGISTRY_AUTH_FILE", raising=False)
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
+    folders = {"run": {"a.example": "run:1"}, ".config": {"a.example": "home:2", "b.example": "home:2"}}
+    for folder, logins in folders.items():
+        file = tmp_path / folder / "containers" / "auth.json"
+        file.parent.mkdir(parents=True)
+        file.write_text(docker_config(logins))
+
+    assert [find_login(host).user for host in ("a.example", "b.example")] == ["run", "home"]
+
+
 def test_name_of_a_helper_cannot_be_a_path() -> None:
     install_helper("store", print_login("user", "1"))
     Path("docker-credential-").mkdir()
