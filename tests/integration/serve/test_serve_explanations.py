@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -105,6 +107,23 @@ def test_limits_and_errors(serve, configure, tmp_path):
     server.until(lambda: read_pending(server) == 0)
     assert sum(server.metric("ensemble_explanations_total").values()) == MAX_REQUESTS
     assert sum(server.metric("ensemble_inference_count_total").values()) == 0
+
+
+def test_overload_finishes_the_oldest_request_and_skips_those_without_time(serve, configure, tmp_path):
+    server = serve(configure())
+    (tmp_path / "gate").touch()
+
+    with ThreadPoolExecutor(MAX_REQUESTS + 1) as pool:
+        oldest = pool.submit(explain, server, [RECORD] * 2)
+        server.until((tmp_path / "gate.entered").exists)
+        waiting = [pool.submit(explain, server, [RECORD] * 100) for _ in range(MAX_REQUESTS)]
+        server.until(lambda: any(each.done() for each in waiting))  # one is too many, so the others have arrived
+        time.sleep(2)  # at a second for each record, they need more than their 100 seconds
+        (tmp_path / "gate").unlink()
+
+    assert len(read_values(oldest.result())) == 2
+    # The last one delays nobody, so it is tried.
+    assert Counter(each.result().status_code for each in waiting) == {503: 1, 504: MAX_REQUESTS - 2, 200: 1}
 
 
 def test_one_version_explains_all_records_of_a_request(serve, configure, tmp_path):

@@ -49,6 +49,11 @@ class Explainer:
         self._requests = Counter[RowRunner]()
         """The number of unfinished requests that use each version."""
         self._turn = asyncio.Lock()
+        """The oldest request finishes first. If requests took turns, an overload would let all of them time out."""
+        self._contenders = 0
+        """The number of requests that hold the lock or wait for it."""
+        self._record_seconds = 0.0
+        """The mean time for a record of the latest request."""
         self._predicted_rows = 0
         self._shared_until = -math.inf
 
@@ -90,17 +95,29 @@ class Explainer:
         self, request: InferRequest, inputs: Sequence[Array], runner: RowRunner, revision: str | None, seconds: float
     ) -> Response:
         records = []
+        deadline = monotonic() + seconds
+        self._contenders += 1
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds), self._turn:
+                started = monotonic()
+                self._check_time_left(request, deadline - started)
                 for row in range(request.rows):
-                    async with self._turn:  # requests take turns, record by record
-                        record = [values[row : row + 1] for values in inputs]
-                        records.append(await self._explain(request, row, record, runner))
+                    record = [values[row : row + 1] for values in inputs]
+                    records.append(await self._explain(request, row, record, runner))
+                    self._record_seconds = (monotonic() - started) / len(records)
         except TimeoutError:
             message = f"timed out after {len(records)} of {request.rows} explanations"
             remedy = "send fewer records, or raise serving.timeoutMs"
             raise RequestError(504, f"{message}; {remedy}", FailureReason.TIMED_OUT) from None
+        finally:
+            self._contenders -= 1
         return encode_explanations(request, records, self._background.columns, runner.pipeline.config, revision)
+
+    def _check_time_left(self, request: InferRequest, seconds: float) -> None:
+        """Raise a TimeoutError if a request would use up the time of those behind it, only to time out itself."""
+        others_wait = self._contenders > 1
+        if others_wait and request.rows * self._record_seconds > seconds:
+            raise TimeoutError
 
     async def _explain(
         self, request: InferRequest, row: int, record: list[Array], runner: RowRunner
