@@ -39,11 +39,13 @@ metadata:
 spec:
   parentRefs:
     - name: public
-  hostnames: [models.example.com]
+  hostnames: [digits.example.com]
   rules:
     - matches:
         - path: {type: PathPrefix, value: /v2/models/digits}
         - path: {type: Exact, value: "/v1/models/digits:predict"}
+        - path: {type: Exact, value: "/v1/models/digits:explain"}
+        - path: {type: Exact, value: /invocations}
       # Rate limits and OIDC belong here, before the split, so that they cover both ensembles. The Gateway API leaves
       # them to each implementation, and these two ways are untested:
       # - Traefik takes Middleware objects as filters, with `rateLimit`, and with `forwardAuth` to oauth2-proxy:

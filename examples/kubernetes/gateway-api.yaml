@@ -6,10 +6,14 @@ metadata:
 spec:
   parentRefs:
     - name: public
-  hostnames: [models.example.com]
+  # MLflow's /invocations does not contain the ensemble's name, so each ensemble needs its own host name.
+  hostnames: [digits.example.com]
   rules:
     - matches:
         - path: {type: PathPrefix, value: /v2/models/digits}
+        - path: {type: Exact, value: "/v1/models/digits:predict"}
+        - path: {type: Exact, value: "/v1/models/digits:explain"}
+        - path: {type: Exact, value: /invocations}
       backendRefs:
         - {name: digits, port: 8000}
 ---

@@ -6,12 +6,21 @@ metadata:
   name: digits
 spec:
   tls:
-    - {hosts: [models.example.com], secretName: models-tls}
+    - {hosts: [digits.example.com], secretName: digits-tls}
   rules:
-    - host: models.example.com
+    - host: digits.example.com
       http:
         paths:
           - path: /v2/models/digits
             pathType: Prefix
+            backend:
+              service: {name: digits, port: {name: http}}
+          # This covers digits:predict and digits:explain. Some ingress controllers reject a colon in a path.
+          - path: /v1/models
+            pathType: Prefix
+            backend:
+              service: {name: digits, port: {name: http}}
+          - path: /invocations
+            pathType: Exact
             backend:
               service: {name: digits, port: {name: http}}

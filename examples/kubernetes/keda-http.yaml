@@ -13,9 +13,11 @@ spec:
   # gRPC needs a second route, with port 8001 and its own host name, and a second trigger below.
   target: {service: digits, port: 8000}
   rules:
-    - hosts: [models.example.com]
+    - hosts: [digits.example.com]
       paths:
-        - value: /v2/models/digits
+        - value: /v2/models
+        - value: /v1/models
+        - value: /invocations
   scalingMetric:
     # The value is required, but has no effect with a maximum of one replica.
     concurrency: {targetValue: 100}

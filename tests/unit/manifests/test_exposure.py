@@ -98,8 +98,36 @@ def test_ingress_and_gateway_examples_name_ports_of_the_service() -> None:
     http, grpc = yaml.safe_load_all((folder / "gateway-api.yaml").read_text())
     for route, name in ((http, "http"), (grpc, "grpc")):
         assert route["spec"]["rules"][0]["backendRefs"] == [{"name": "digits", "port": ports[name]}]
-    (path,) = yaml.safe_load((folder / "ingress.yaml").read_text())["spec"]["rules"][0]["http"]["paths"]
-    assert path["backend"]["service"] == {"name": "digits", "port": {"name": "http"}}
+    paths = yaml.safe_load((folder / "ingress.yaml").read_text())["spec"]["rules"][0]["http"]["paths"]
+    assert [path["backend"]["service"] for path in paths] == 3 * [{"name": "digits", "port": {"name": "http"}}]
+
+
+def list_routed_paths(document: dict) -> list[str]:
+    """Return the paths of a route. A prefix ends in a slash, because it matches whole segments."""
+    (rule,) = document["spec"]["rules"]
+    if document["kind"] == "Ingress":
+        matches = [(path["path"], path["pathType"]) for path in rule["http"]["paths"]]
+    elif document["kind"] == "HTTPRoute":
+        matches = [(match["path"]["value"], match["path"]["type"]) for match in rule["matches"]]
+    else:
+        matches = [(path["value"], "Prefix") for path in rule["paths"]]
+    return [path if kind == "Exact" else f"{path}/" for path, kind in matches]
+
+
+@pytest.mark.parametrize("name", ["ingress", "gateway-api", "canary", "keda-http"])
+def test_example_routes_every_protocol_but_not_the_metrics(name: str) -> None:
+    file = Path(__file__).parents[3] / "examples" / "kubernetes" / f"{name}.yaml"
+    kinds = ("Ingress", "HTTPRoute", "InterceptorRoute")
+    (route,) = (document for document in yaml.safe_load_all(file.read_text()) if document["kind"] in kinds)
+    routed = list_routed_paths(route)
+    prefixes = tuple(path for path in routed if path.endswith("/"))
+
+    def is_routed(path: str) -> bool:
+        return path in routed or f"{path}/".startswith(prefixes)
+
+    for path in ("/v2/models/digits/infer", "/v1/models/digits:predict", "/v1/models/digits:explain", "/invocations"):
+        assert is_routed(path), path
+    assert not is_routed("/metrics")
 
 
 @pytest.mark.parametrize("serving", [{}, {"modelName": "stable"}], ids=["unset", "set"])
