@@ -84,6 +84,7 @@ def list_bodies(frame):
         "dataframe_split": (INVOCATIONS, {"dataframe_split": shuffled.to_dict("split"), "params": {}}),
         "split without names": (INVOCATIONS, {"dataframe_split": {"data": frame.to_numpy().tolist()}}),
         "MLflow's instances": (INVOCATIONS, {"instances": records}),
+        "MLflow's instances by column": (INVOCATIONS, {"instances": frame.to_dict("list")}),
         "MLflow's inputs by column": (INVOCATIONS, {"inputs": frame.to_dict("list")}),
         "MLflow's inputs by row": (INVOCATIONS, {"inputs": records}),
         "CSV": (INVOCATIONS, shuffled.to_csv(index=False)),
@@ -243,9 +244,16 @@ def test_mlflow_routes_have_the_guards_of_the_others(start, lane, tmp_path):
     assert served.post(body, lane, path=INVOCATIONS).status == 401
     assert served.post(body, lane, path=INVOCATIONS, **key).status == 200
     assert served.exchange(served.head(bytes(2**20 + 1), lane, path=INVOCATIONS, **key)).status == 413
-    assert served.get("/ping").status == 200
+    assert served.get("/version").status == 401
+    assert served.get("/ping").status == served.get("/health").status == 200
     served.pipeline.reason = "a has no worker"
-    assert served.get("/ping").status == 503
+    assert served.get("/ping").status == served.get("/health").status == 503
+
+
+def test_version_is_that_of_the_server(start):
+    served = start()
+
+    assert served.get("/version").body.decode() == served.get("/v2").json["version"]
 
 
 def test_explanations_are_off_without_a_background(served):

@@ -78,6 +78,7 @@ def list_bodies(rows):
         {"dataframe_records": shuffled.to_dict("records")},
         {"dataframe_records": rows[:1].to_dict("records"), "params": {}},
         {"instances": rows.to_dict("records")},
+        {"instances": rows.to_dict("list")},
         {"inputs": rows.to_dict("list")},
         {"inputs": rows.to_dict("records")},
     ]

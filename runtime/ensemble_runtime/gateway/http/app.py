@@ -46,6 +46,7 @@ from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 _PUBLIC_ROUTES = frozenset(
     (
+        "/health",
         "/ping",
         "/v2/health/live",
         "/v2/health/ready",
@@ -82,7 +83,8 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         (("/v2", "/v2/"), "GET", endpoints.server),
         (("/openapi.json",), "GET", endpoints.openapi),
         (("/v2/health/live",), "GET", endpoints.live),
-        (("/v2/health/ready", "/ping"), "GET", endpoints.ready),
+        (("/v2/health/ready", "/ping", "/health"), "GET", endpoints.ready),
+        (("/version",), "GET", endpoints.version),
         (("/v2/models", "/v1/models"), "GET", endpoints.models),
         (("/v2/models/stats", *_model_paths("/stats")), "GET", endpoints.statistics),
         (_model_paths(""), "GET", endpoints.model_metadata),
@@ -163,6 +165,10 @@ class Endpoints:
     async def server(self, request: web.Request) -> web.Response:
         """Return the server metadata."""
         return _json_response(metadata.server_metadata(self._service.config))
+
+    async def version(self, request: web.Request) -> web.Response:
+        """Return the server's version as text, as MLflow's server does."""
+        return web.Response(text=metadata.server_metadata(self._service.config)["version"])
 
     async def openapi(self, request: web.Request) -> web.Response:
         """Return the OpenAPI document."""

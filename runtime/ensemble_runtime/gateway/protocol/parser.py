@@ -281,6 +281,8 @@ class RequestParser:
         """
         document = self._read_document(raw, None)
         key, rows = self._layouts.find_rows(document)
+        if key == "instances" and isinstance(rows, dict) and body_format is BodyFormat.MLFLOW:
+            key = "inputs"  # MLflow reads a mapping of columns under either key
         # `decode_records` would hold the GIL while it collects the keys of a large request.
         decoded = None if len(raw) > MAX_METADATA_BYTES else self.decoder.decode_records(rows)
         if decoded is None:
