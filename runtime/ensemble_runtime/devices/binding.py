@@ -41,10 +41,16 @@ def bind(device: Device) -> str:
             description = _bind_gpu(device)
         case DeviceKind.CPU:
             description = _bind_cores(device)
+            hide_gpus()
         case DeviceKind.SIMULATED:
             description = f"simulated {device.type}"
     limit_threads(thread_count(device))  # afterwards, so that new threads inherit the affinity
     return description
+
+
+def hide_gpus() -> None:
+    """Keep the libraries of this process off all GPUs, where they would take memory that no plan counts."""
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 
 class SchedBatchPolicy:
