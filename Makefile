@@ -12,6 +12,7 @@ GPU_READY := $(VENV)/.gpu-installed
 COMPILE := $(BIN)/uv pip compile --quiet --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock'
 LOCK := $(COMPILE) --python-platform linux
 LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
+CPU_BUILDS := requirements/cpu-builds.in --overrides requirements/cpu-builds.overrides
 IMAGE_EXTRAS := $(addprefix --extra ,azure cli-core data grpc openvino otel s3 tokenizers trees)
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 UV_INSTALL := $(BIN)/uv pip install --python $(BIN)/python
@@ -173,13 +174,13 @@ images: ## Build and push the operator and runtime images: REGISTRY=HOST/PATH [V
 lock: $(DEV_READY) ## Update the lock files of the images, tests and demo in requirements/
 	$(LOCK) requirements/build.in -o requirements/build.lock
 	$(LOCK) pyproject.toml --extra operator -o requirements/operator.lock
-	$(LOCK) pyproject.toml --extra runtime $(IMAGE_EXTRAS) -o requirements/runtime-onnx.lock
-	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-full.lock
-	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-cuda12.lock
+	$(LOCK) pyproject.toml --extra runtime $(IMAGE_EXTRAS) $(CPU_BUILDS) -o requirements/runtime-onnx.lock
+	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) $(CPU_BUILDS) --extra torch-extras -o requirements/runtime-full.lock
+	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) $(CPU_BUILDS) --extra torch-extras -o requirements/runtime-cuda12.lock
 	for variant in onnx full cuda12; do \
 	  grep -oE '^[a-z][^ ]+' requirements/runtime-$$variant.lock >operator/ensemblectl/push/images/data/$$variant.txt; \
 	done
-	$(LOCK_HERE) --extra dev -o requirements/dev.lock
+	$(LOCK_HERE) --extra dev $(CPU_BUILDS) -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
 	$(LOCK) requirements/release.in --constraint requirements/dev.lock -o requirements/release.lock
 	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock

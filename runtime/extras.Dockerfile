@@ -17,6 +17,7 @@ ARG TORCH_INDEX=
 COPY operator/ensemblectl/push/images/data/with-mirrors.sh /opt/
 # The runtime images have no pip. A temporary one keeps the installed packages wherever the extras allow their versions.
 # `s3` is named so that AutoGluon's boto3 does not install a botocore that s3fs excludes.
+# The image has the CPU build of XGBoost, whose files the extras' `xgboost` would overwrite.
 RUN --mount=type=secret,id=PIP_INDEX_URL --mount=type=secret,id=TORCH_INDEX \
     set -eu; \
     if printenv PIP_INDEX_URL TORCH_INDEX PACKAGES | grep -qE '://[^/ ]*@'; then \
@@ -27,11 +28,13 @@ RUN --mount=type=secret,id=PIP_INDEX_URL --mount=type=secret,id=TORCH_INDEX \
     DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends python3-venv; \
     /usr/bin/python3 -m venv /tmp/builder; \
     install="/tmp/builder/bin/pip --python /opt/ensembles/bin/python install --no-cache-dir"; \
-    version=$(python -c 'from importlib.metadata import version; print(version("ensemblectl"))'); \
+    python -c 'import sys, ensemble_runtime.util.installation as i; print(*i.list_requirements(sys.argv[1].split(",")), sep="\n")' \
+      "${EXTRAS},s3" > /tmp/builder/extras.txt; \
+    sed -i 's/^xgboost>/xgboost-cpu>/' /tmp/builder/extras.txt; \
     if [ -n "$(printenv TORCH_INDEX)" ]; then \
       bash /opt/with-mirrors.sh sh -c '"$@" --index-url "$(printenv TORCH_INDEX)"' - $install 'torch<2.16' torchvision; \
     fi; \
-    bash /opt/with-mirrors.sh $install "ensemblectl[${EXTRAS},s3]==${version}" $(printenv PACKAGES); \
+    bash /opt/with-mirrors.sh $install --requirement /tmp/builder/extras.txt $(printenv PACKAGES); \
     apt-get purge -y --auto-remove python3-venv; \
     rm -rf /tmp/builder /var/lib/apt/lists/* /var/cache/apt /var/log/*
 USER 65532:65532

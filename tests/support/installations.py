@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
+from ensemblectl.local.training.requirements import substitute_cpu_build
 from support.doc_examples import ROOT
 from support.environments import CACHE, UV
 from support.main_job import run
@@ -65,6 +66,11 @@ def list_requirements(extras: Iterable[str]) -> list[Requirement]:
     return list(dict.fromkeys(requirements))
 
 
+def list_cpu_requirements(extras: Iterable[str]) -> list[str]:
+    """Return the same requirements with the small CPU build of XGBoost."""
+    return [substitute_cpu_build(str(requirement)) for requirement in list_requirements(extras)]
+
+
 def install_project(folder: Path, wheel: Path, extras: Sequence[str], *, python: str, resolution: str) -> Installation:
     """Install the wheel into a new environment in a folder.
 
@@ -76,8 +82,9 @@ def install_project(folder: Path, wheel: Path, extras: Sequence[str], *, python:
     run(UV, "venv", "--no-project", "--python", provide_python(python), programs.parent)
 
     # uv counts only what the command names as direct, and would give the wheel's requirements their newest versions.
-    requirements = [f"{wheel}[{','.join(extras)}]", *list_requirements(extras)]
+    requirements = [f"{wheel}[{','.join(extras)}]", *list_cpu_requirements(extras)]
     options = ["--python", programs / "python", "--resolution", resolution, "--only-binary", ":all:"]
+    options += ["--overrides", ROOT / "requirements" / "cpu-builds.overrides"]
     run(UV, "pip", "install", *options, *requirements, cwd=folder)
 
     work = folder / "work"

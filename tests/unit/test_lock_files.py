@@ -9,7 +9,7 @@ import pytest
 from packaging.utils import canonicalize_name
 
 from support.doc_examples import ROOT
-from support.installations import list_requirements
+from support.installations import PROJECT, list_requirements
 
 WITH_MIRRORS = ROOT / "operator/ensemblectl/push/images/data/with-mirrors.sh"
 
@@ -53,6 +53,20 @@ def test_lock_file_satisfies_requirements(lock: str, extras: list[str]) -> None:
 )
 def test_lock_files_exclude_unneeded_packages(lock: str, absent: str) -> None:
     assert absent not in pins(lock)
+
+
+def test_only_the_images_substitute_the_cpu_build_of_xgboost() -> None:
+    """The two distributions write the same files, so an extra would replace a notebook's GPU build."""
+    assert "xgboost-cpu" not in {
+        requirement.name for requirement in list_requirements(PROJECT["optional-dependencies"])
+    }
+    for lock in ("runtime-onnx", "runtime-full", "runtime-cuda12"):
+        assert pins(lock).keys() & {"xgboost", "xgboost-cpu"} == {"xgboost-cpu"}
+
+
+def test_notebook_extra_has_no_training_library_and_no_kubernetes_client() -> None:
+    names = {requirement.name for requirement in list_requirements(["notebook"])}
+    assert names.isdisjoint({"catboost", "keras", "kubernetes", "lightgbm", "scikit-learn", "torch", "xgboost"})
 
 
 @pytest.mark.parametrize("lock", sorted((ROOT / "requirements").glob("*.lock")), ids=lambda path: path.stem)

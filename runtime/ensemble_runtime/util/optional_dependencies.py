@@ -14,7 +14,7 @@ from ensemble_runtime.util.installation import suggest_extras
 
 EXTRAS = {
     "autogluon": ("autogluon",),
-    "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
+    "cli": ("kubernetes", "matplotlib", "packaging", "rich", "ruamel", "scipy", "typer", "yaml"),
     "data": ("pandas", "pyarrow"),
     "oci": ("requests",),
     "operator": ("kopf",),

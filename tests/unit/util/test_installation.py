@@ -79,9 +79,9 @@ def test_deleted_source_gives_the_packages_of_the_extra(dist_info: Path, tmp_pat
     record_source(dist_info, (tmp_path / "deleted.whl").as_uri(), archive_info={})
     arguments = shlex.split(suggest_extras("trees"))[len(PIP) :]
     requirements = {requirement.name: requirement for requirement in map(Requirement, arguments)}
-    libraries = {"catboost", "lightgbm", "scikit-learn", "xgboost", "xgboost-cpu"}
+    libraries = {"catboost", "lightgbm", "scikit-learn", "xgboost"}
     assert set(requirements) == libraries | {"numba", "pandas", "skops"}
-    assert str(requirements["xgboost"].marker) == 'sys_platform == "darwin"'
+    assert requirements["xgboost"].marker is None
 
 
 def test_every_extra_expands_to_third_party_packages() -> None:

@@ -39,7 +39,13 @@ from ensemble_runtime.versions.pins import (
     to_versions,
 )
 from ensemblectl.local.profile_store import get_default_root, replace_file
-from ensemblectl.local.training.requirements import OLDEST_VERSIONS, PROJECT, TrainingVersions, parse_name
+from ensemblectl.local.training.requirements import (
+    OLDEST_VERSIONS,
+    PROJECT,
+    TrainingVersions,
+    parse_name,
+    substitute_cpu_build,
+)
 from ensemblectl.messages import note, progress
 
 _SERVING_EXTRAS = ("runtime", "trees", "data", "cli-core")
@@ -140,6 +146,8 @@ def _resolve_packages(versions: TrainingVersions, python: str) -> list[str]:
     installed = read_installed_versions()
     extras = _SERVING_EXTRAS if python == installed[PYTHON] else (*_SERVING_EXTRAS, *_OPTIONAL_EXTRAS)
     requirements = [*_list_runtime_requirements(extras, versions), *versions.preferred, *versions.list_limits()]
+    if sys.platform == "linux":
+        requirements = list(map(substitute_cpu_build, requirements))
     requirements += versions.format_pins(versions.required)
 
     with tempfile.TemporaryDirectory() as scratch:

@@ -61,16 +61,27 @@ class TrainingVersions:
         """Return whether a library is required in a version before this one."""
         return name in self.required and parse_release(self.required[name]) < parse_release(version)
 
+    @property
+    def has_cpu_xgboost(self) -> bool:
+        """Whether XGBoost's much smaller build without CUDA is known to exist in the required version."""
+        if XGBOOST not in self.required:
+            return True
+        return self.is_older(XGBOOST, "3.5") and not self.is_older(XGBOOST, "2.1")
+
     def format_pins(self, packages: Mapping[str, str]) -> list[str]:
         """Return versions by name as requirements for an installer."""
-        # The build without CUDA is much smaller, and exists from 2.1 on.
-        renamed = {} if self.is_older(XGBOOST, "2.1") else {XGBOOST: "xgboost-cpu"}
+        renamed = {XGBOOST: "xgboost-cpu"} if self.has_cpu_xgboost else {}
         return [f"{renamed.get(name, name)}=={version}" for name, version in packages.items() if name != PYTHON]
 
 
 def parse_name(requirement: str) -> str:
     """Return the package of a requirement, as pins spell it."""
     return normalize_name(re.split(r"[^\w.-]", requirement)[0])
+
+
+def substitute_cpu_build(requirement: str) -> str:
+    """Return a requirement for a Linux environment of our own, in which XGBoost needs no CUDA."""
+    return re.sub(rf"^{XGBOOST}(?![\w.-])", "xgboost-cpu", requirement)
 
 
 def merge_versions(models: Iterable[TrainedModel], origin: str = "--training-env") -> TrainingVersions:
