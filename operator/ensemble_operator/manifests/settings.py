@@ -12,7 +12,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.config.gpu_support import CudaBuild, GpuPlatform, select_build
 from ensemble_runtime.util.trust import CERTIFICATES_VARIABLE
 
@@ -108,8 +108,8 @@ class PodSettings:
         """Return the key in `images` of the smallest image that can serve the members on these devices."""
         models = [member.model for member in spec.members]
         stacking = spec.combination.model
-        formats = {model.format for model in (*models, *([stacking] if stacking else []))}
-        needs_full = any(format_info(name).image == "full" for name in formats)
+        sources = [*models, stacking] if stacking else models
+        needs_full = any(source_info(source).image == "full" for source in sources)
         platforms = {self.find_gpu_platform(device) for device in devices if device.kind is DeviceKind.GPU}
         if platforms and (build := select_build(platforms, spec.gpu_frameworks, self.gpu_images)):
             return build.image

@@ -67,6 +67,15 @@ class Prober:
         ]
 
 
+def call_with_limit(function: Callable[[], _T], seconds: float) -> _T:
+    """Return the result of a call, or raise `TimeoutError` after so many seconds."""
+    try:
+        with _limit_time(seconds):
+            return function()
+    except _Timeout:
+        raise TimeoutError from None
+
+
 @contextmanager
 def silence_output() -> Iterator[None]:
     """Hide warnings, log records and printed text."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import linecache
 import logging
-import pickle
 import sys
 import zipfile
 from collections.abc import Callable, Mapping
@@ -16,6 +15,7 @@ from pydantic import BaseModel
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
+from ensemble_runtime.devices.placement import ON_CPU, Placement, load_pickle
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
@@ -79,7 +79,9 @@ def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes,
             archive.writestr(zipfile.ZipInfo(name), content)  # unlike a name, a ZipInfo has a fixed timestamp
 
 
-def read_archive(root: Path | zipfile.Path, threads: int) -> tuple[bytes, Mapping[str, Any]]:
+def read_archive(
+    root: Path | zipfile.Path, threads: int, placement: Placement = ON_CPU
+) -> tuple[bytes, Mapping[str, Any]]:
     """Return the layout as JSON, and the unpickled objects, whose estimators use at most `threads` threads.
 
     Raises:
@@ -92,7 +94,7 @@ def read_archive(root: Path | zipfile.Path, threads: int) -> tuple[bytes, Mappin
         linecache.cache[filename] = (0, None, text, filename)  # without a time, the entry is never invalidated
     try:
         with (root / _OBJECTS).open("rb") as file:
-            objects = pickle.load(file)  # noqa: S301  # see the module's docstring
+            objects = load_pickle(file, placement)
     except ImportError as error:
         raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
     module_globals = [vars(module) for module in objects[MODULES_KEY].values()]

@@ -12,6 +12,7 @@ import numpy as np
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
+from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout
 from ensemble_runtime.functions.member import concatenate, select_rows
@@ -131,7 +132,7 @@ class _Functions(Transform[FunctionsOptions]):
 
     def _call(self, name: str, function: Callable[..., Any], *arguments: Any, is_reading_item: bool = False) -> Any:
         try:
-            with self._lock:
+            with self._lock, apply_placement():
                 return function(*arguments)
         except InvalidItemError:
             raise

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ensemble_runtime.config import Device, DeviceKind, Engines, Member, Precision
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.members.validation import forget_row_independence
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.workers.instances import list_members
@@ -112,8 +112,8 @@ class CheckRemedies:
 
 
 def _may_use_tf32(member: Member) -> bool:
-    return member.precision in _TF32_PRECISIONS and format_info(member.model.format).gpu_framework is not None
+    return member.precision in _TF32_PRECISIONS and source_info(member.model).gpu_framework is not None
 
 
 def _has_global_tf32(member: Member) -> bool:
-    return _may_use_tf32(member) and format_info(member.model.format).has_global_tf32
+    return _may_use_tf32(member) and source_info(member.model).has_global_tf32

@@ -10,7 +10,7 @@ from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import DeviceKind, ModelSource
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.util.filesystems import STORE_EXTRAS
 from ensemble_runtime.util.installation import list_requirements
 from ensemble_runtime.versions.installed import describe_mismatch
@@ -60,7 +60,7 @@ def read_image_versions(variant: str) -> dict[str, str]:
 def collect_needs(spec: EnsembleSpec, destination: str) -> Needs:
     """Return the needs of an ensemble whose local files move to `destination`. No file is downloaded or loaded."""
     sources = dict(find_sources(spec))
-    formats = [format_info(source.format) for source in sources.values()]
+    formats = [source_info(source) for source in sources.values()]
     has_gpu_member = any(DeviceKind.GPU in spec.get_device_kinds(member) for member in spec.members)
     return Needs(
         sources=sources,
@@ -78,7 +78,7 @@ def _list_extras(spec: EnsembleSpec, destination: str) -> frozenset[str]:
     if spec.serving.prediction_log is not None:
         uris.append(spec.serving.prediction_log.uri)
 
-    extras = {format_info(source.format).extra for source in sources}
+    extras = {source_info(source).extra for source in sources}
     extras |= {transform.parse_options().extra for transform in spec.transforms or ()}
     extras |= {STORE_EXTRAS.get(uri.partition("://")[0]) for uri in uris}
     return frozenset(extra for extra in extras if extra and extra != "runtime")

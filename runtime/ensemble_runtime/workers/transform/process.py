@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Mapping
 
 from ensemble_runtime.config.transforms.spec import keeps_outputs
-from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota
 from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import EnsembleError
@@ -36,6 +36,7 @@ def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: 
     Raises:
         EnsembleError: A transform cannot be loaded, or differs from the samples. The message is in the arena too.
     """
+    hide_gpus()
     config = arena.config
     table = arena.transforms
     cores = min(len(os.sched_getaffinity(0)), core_quota())
