@@ -77,6 +77,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.memberOutputs": 6,
     "transforms.files.trainedWith": 6,
     "serving.modelName": 6,
+    "members.model.className=SavedTorchMember": 7,
     "members.engines.pin=*nested*": 7,
     "members.engines.disable=*nested*": 7,
 }

@@ -23,6 +23,7 @@ class OnnxFile:
         self._dtypes = {tensor.name: _to_dtype(tensor.type) for tensor in self._session.get_inputs()}
         self.inputs = list(self._dtypes)
         """An exporter drops those that the model does not use."""
+        self.ranks = {tensor.name: len(tensor.shape) for tensor in self._session.get_inputs()}
         self.outputs: list[str] = [tensor.name for tensor in self._session.get_outputs()]
 
     def run(self, inputs: Mapping[str, Array]) -> list[Array]:

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.functions.layout import Call, Record
 from ensemblectl.saving.errors import SaveError
 
+if TYPE_CHECKING:
+    from ensemblectl.saving.reference.cpu_calls import CpuMode
+
+_KERAS_LIBRARIES = ("tf_keras", "keras")
 _BOOSTING_LIBRARIES = {"catboost", "lightgbm", "xgboost"}
 _TABULAR_LIBRARIES = {*_BOOSTING_LIBRARIES, "sklearn"}
 _MAX_NAME_LENGTH = 48
@@ -51,6 +56,23 @@ class Model:
     """The object that is run and stored. For torch, it is a copy on the CPU in eval mode; see `reference`."""
     function: int
     """The index of its preprocessing function."""
+    mode: CpuMode | None = None
+    """If its code may name a GPU or 16-bit floats: the mode in which `model` makes its calls."""
+
+    @property
+    def unwrapped(self) -> Any:
+        """`model` without its mode."""
+        return self.model if self.mode is None else self.model.__wrapped__
+
+    @property
+    def needed_mode(self) -> CpuMode | None:
+        """Its mode, if that has changed a call so far."""
+        return self.mode if self.mode is not None and self.mode.has_changed_calls else None
+
+    @property
+    def keras(self) -> Any:
+        """The package of a Keras model."""
+        return next(sys.modules[name] for name in _KERAS_LIBRARIES if name in _list_libraries(self.original))
 
     @property
     def is_network(self) -> bool:
@@ -75,9 +97,9 @@ class Model:
         if _list_libraries(self.model) >= {"xgboost"} and type(self.model).__name__ == "Booster":
             return Call(library="xgboost-booster")
         method = next((name for name in ("predict_proba", "predict") if hasattr(self.model, name)), None)
-        if self.kind is Kind.CALLABLE and callable(self.model):
+        if self.kind is Kind.CALLABLE and callable(self.unwrapped):
             method = None
-        function = self.model if method is None else getattr(self.model, method)
+        function = self.unwrapped if method is None else getattr(self.unwrapped, method)
         return Call(library="python", method=method, takes_keywords=_takes_keywords(function, arguments))
 
 
@@ -89,6 +111,7 @@ class Definition:
     functions: Sequence[Function]
     combine: Callable[[Any, Any], Any] | None
     is_batched: bool
+    functions_mode: CpuMode | None = None
 
     @property
     def has_user_code(self) -> bool:
@@ -126,8 +149,37 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
         models.append(
             Model(name, member, kind, original, _prepare(name, original, kind), known.index((preprocess, selection)))
         )
-    definition = Definition(models, functions, combine, is_batched)
+    definition = _move_to_cpu(Definition(models, functions, combine, is_batched))
     return definition if definition.has_user_code else replace(definition, is_batched=True)
+
+
+def _move_to_cpu(definition: Definition) -> Definition:
+    """Have all torch code compute on the CPU, and the members in FP32, because any replica can reproduce that."""
+    if "torch" not in sys.modules:
+        return definition
+    from ensemblectl.saving.reference.cpu_calls import CallsInMode, CpuMode, has_gpu
+    from ensemblectl.saving.torch_modules import has_halves
+
+    def move_model(model: Model) -> Model:
+        is_half_module = model.kind is Kind.TORCH and has_halves(model.original)
+        if model.kind is Kind.TABULAR or not (has_gpu() or is_half_module):
+            return model
+        mode = CpuMode(widens_halves=is_half_module or model.kind is Kind.CALLABLE)
+        return replace(model, model=CallsInMode(model.model, mode), mode=mode)
+
+    def move_function(function: Any) -> Any:
+        if function is None or not has_gpu():
+            return function
+        return CallsInMode(function, functions_mode)
+
+    functions_mode = CpuMode(widens_halves=False)
+    return replace(
+        definition,
+        models=list(map(move_model, definition.models)),
+        functions=[replace(each, function=move_function(each.function)) for each in definition.functions],
+        combine=move_function(definition.combine),
+        functions_mode=functions_mode,
+    )
 
 
 def to_object_name(text: str, default: str) -> str:
@@ -162,7 +214,7 @@ def _list_libraries(model: Any) -> set[str]:
 
 def _identify(name: str, model: Any) -> Kind:
     libraries = _list_libraries(model)
-    if "keras" in libraries:  # on its torch backend, a Keras model is a torch module too
+    if libraries.intersection(_KERAS_LIBRARIES):  # on its torch backend, a Keras model is a torch module too
         return Kind.KERAS
     if "torch" in libraries and hasattr(model, "parameters"):
         return Kind.TORCH

@@ -37,8 +37,9 @@ class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, placement: Placement) -> None:
         super().__init__()
         self._device = torch.device(placement.device)
-        self._widens_halves = placement.widens_halves
-        self.has_seen_gpu = False
+        self.widens_halves = placement.widens_halves
+        self.seen_gpu: Any = None
+        """The GPU that the code has named, if any."""
         self.has_seen_halves = False
 
     def __enter__(self) -> Self:
@@ -74,9 +75,9 @@ class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
     def _replace(self, value: Any, *, is_device: bool) -> Any:
         """Return what an argument stands for."""
         if is_device and _is_gpu(value):
-            self.has_seen_gpu = True
+            self.seen_gpu = value
             return self._device
-        if self._widens_halves and isinstance(value, torch.dtype) and value in HALF_DTYPES:
+        if self.widens_halves and isinstance(value, torch.dtype) and value in HALF_DTYPES:
             self.has_seen_halves = True
             return torch.float32
         return value

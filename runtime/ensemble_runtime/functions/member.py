@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.python import LoadContext
+from ensemble_runtime.devices.placement import Placement, apply_placement
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.calls import call_model
 from ensemble_runtime.functions.layout import MemberLayout
@@ -18,13 +19,18 @@ from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_ro
 class SavedCallable:
     """The base of the class in a saved member's ``model.py``, which only adds the signature."""
 
+    widens_halves = False
+    """See `Placement`."""
+
     def load(self, context: LoadContext) -> None:
-        layout, objects = read_archive(context.folder, context.threads)
+        self._placement = Placement(context.device, self.widens_halves)
+        layout, objects = read_archive(context.folder, context.threads, self._placement)
         self._layout = MemberLayout.model_validate_json(layout)
         self._model = objects["model"]
 
     def predict(self, inputs: Tensors) -> dict[str, Array]:
-        return predict_rows(self._model, self._layout, inputs)
+        with apply_placement(self._placement):
+            return predict_rows(self._model, self._layout, inputs)
 
 
 def predict_rows(model: Any, layout: MemberLayout, rows: Tensors) -> dict[str, Array]:

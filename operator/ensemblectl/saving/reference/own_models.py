@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_differences, measure_scale
-from ensemble_runtime.compare.tolerances import is_reduced_precision
+from ensemble_runtime.compare.tolerances import COMPILED_HALF, TF32, is_reduced_precision
 from ensemble_runtime.transforms.base import Array, take_row
 from ensemble_runtime.transforms.chain import count_rows
 from ensemblectl.messages import format_names
@@ -32,7 +32,7 @@ _FAULTY_SHARE = 0.5
 def run_own_models(
     plain: PlainEnsemble, runs: Sequence[Run], show_progress: Callable[[str], None], warnings: list[str]
 ) -> OwnOutputs:
-    """Run the user's torch modules on the arguments of these runs. Other members have run as they are.
+    """Run the user's torch code as it is on the arguments of these runs. Other members have run that way already.
 
     Raises:
         SaveError: A copy differs from its module by more than rounding, or eval mode would change a module's output.
@@ -40,29 +40,62 @@ def run_own_models(
     own_outputs = {}
     names_by_note: dict[str, list[str]] = {}
     for model in plain.definition.models:
-        if model.kind is not Kind.TORCH:
+        if model.kind is not Kind.TORCH and model.needed_mode is None:
             continue
-        from ensemblectl.saving.reference.live_modules import LiveModule  # it imports torch
-
         show_progress(f"comparing '{model.name}' with its copy")
-        live = LiveModule(model.original)
-        notes = _list_changes(live)
-        try:
-            with live.preserve_state(in_eval_mode=True):
-                outputs = [_predict(plain, model, live, run) for run in runs]
-        except SaveError as error:  # its caller may have to place the arguments in some other way
-            notes.append(f"only a copy on the CPU is checked, because in {live.setting}, {error}")
-        else:
-            _check_mode(plain, model, live, runs[0], outputs[0])
-            _check_copy(model, live, [run.outputs[model.name] for run in runs], outputs)
+        notes: list[str] = []
+        run_own = _run_module if model.kind is Kind.TORCH else _run_callable
+        outputs = run_own(plain, model, runs, notes)
+        if outputs is not None:
             own_outputs[model.name] = outputs
         for text in notes:
             names_by_note.setdefault(text, []).append(model.name)
     warnings += [f"{format_names(names)}: {text}" for text, names in names_by_note.items()]
+
+    mode = plain.definition.functions_mode
+    if mode is not None and mode.has_changed_calls:
+        warnings.append("the functions use a GPU, but are checked and served on the CPU; only members run on GPUs")
     return own_outputs
 
 
-def _predict(plain: PlainEnsemble, model: Model, live: LiveModule, run: Run) -> Flat:
+def _run_module(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: list[str]) -> list[Flat] | None:
+    from ensemblectl.saving.reference.live_modules import LiveModule  # it imports torch
+
+    live = LiveModule(model.original)
+    notes += _list_changes(live)
+    try:
+        with live.preserve_state(in_eval_mode=True):
+            outputs = [_predict(plain, model, live, run) for run in runs]
+    except SaveError as error:  # its caller may have to place the arguments in some other way
+        notes.append(f"only a copy on the CPU is checked, because in {live.setting}, {error}")
+        return None
+    _check_mode(plain, model, live, runs[0], outputs[0])
+    _check_copy(model, live, [run.outputs[model.name] for run in runs], outputs)
+    return outputs
+
+
+def _run_callable(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: list[str]) -> list[Flat] | None:
+    from ensemblectl.saving.reference.cpu_calls import call_as_written  # it imports torch
+
+    assert model.mode is not None
+    if model.mode.has_seen_halves:
+        notes.append("its 16-bit floats are served as float32; see the member's `precision`")
+    live = call_as_written(model.original, model.mode)
+    try:
+        outputs = [_predict(plain, model, live, run) for run in runs]
+    except SaveError as error:
+        notes.append(f"it is checked only on the CPU, because on its own device, {error}")
+        return None
+    tolerance = (COMPILED_HALF if model.mode.has_seen_halves else TF32).relative
+    if _has_mismatch(outputs, [run.outputs[model.name] for run in runs], tolerance):
+        raise SaveError(
+            f"member '{model.name}': on the CPU in float32, its output differs by more than {tolerance:.1%}; "
+            "remove its branches on the device, or rule out rounding with `.float().cpu()`"
+        )
+    return outputs
+
+
+def _predict(plain: PlainEnsemble, model: Model, live: Callable[..., object], run: Run) -> Flat:
     output = plain.predict(replace(model, model=live), run.arguments[model.function])
     # FP16 would overflow in the comparison.
     leaves = [values.astype(np.float32) if values.dtype == np.float16 else values for values in output.leaves]
@@ -98,8 +131,7 @@ def _check_mode(plain: PlainEnsemble, model: Model, live: LiveModule, run: Run, 
 
 
 def _check_copy(model: Model, live: LiveModule, copied: Sequence[Flat], own: Sequence[Flat]) -> None:
-    has_same_structures = all(one.structure == other.structure for one, other in zip(own, copied, strict=True))
-    if has_same_structures and not _has_mismatch(own, copied, live.tolerance):
+    if not _has_mismatch(own, copied, live.tolerance):
         return
     cause = "a hook may refer to the original, or it may be random or keep state between calls"
     remedy = "let `forward` compute its output from its arguments alone"
@@ -115,6 +147,8 @@ def _check_copy(model: Model, live: LiveModule, copied: Sequence[Flat], own: Seq
 
 def _has_mismatch(expected: Sequence[Flat], actual: Sequence[Flat], tolerance: float) -> bool:
     """Return whether rounding cannot explain the difference in some array of the output."""
+    if any(one.structure != other.structure for one, other in zip(expected, actual, strict=True)):
+        return True
     for leaf in range(min(len(flat.leaves) for flat in expected)):
         wanted = [np.atleast_1d(flat.leaves[leaf]) for flat in expected]
         found = [np.atleast_1d(flat.leaves[leaf]) for flat in actual]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -17,18 +18,39 @@ from ensemble_runtime.functions.calls import pass_arguments
 from ensemble_runtime.functions.layout import Form, MemberLayout
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.structures import flatten_output, rebuild
-from ensemblectl.authoring.torch_export import TorchExport, record_frozen_lines
+from ensemble_runtime.versions.pins import make_pins
+from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
+from ensemblectl.messages import note, show_notes
+from ensemblectl.saving.definition import Model
+from ensemblectl.saving.prober import call_with_limit
+from ensemblectl.saving.reference.live_modules import LiveModule
+from ensemblectl.saving.writers.causes import add_user_line
 from ensemblectl.saving.writers.guards import add_guard_examples
+from ensemblectl.saving.writers.loops import has_fixed_lengths
 from ensemblectl.saving.writers.onnx_files import check_onnx_file
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
+
+EXPORT_SECONDS = 240.0
+"""The time limit of an exporter, with its checks."""
+_SECONDS_PER_WEIGHT = 5e-7
+"""A large network gets further time, because writing and running it takes that."""
+_ONNXSCRIPT_REMEDY = "install onnxscript, which the second ONNX exporter needs, and save again"
+
+
+class _FrozenError(UnsuitableError):
+    def __init__(self, lines: Sequence[FrozenLine]) -> None:
+        line = min(lines, key=lambda line: line.reads_length)  # a length may be harmless, so others come first
+        super().__init__(add_user_line(f"{line} reads a tensor in Python", line.callers))
+        self.reads_only_lengths = line.reads_length
 
 
 class _Exportable(torch.nn.Module):  # type: ignore[misc]
     """Gives a module the flat inputs and outputs of the pipeline."""
 
-    def __init__(self, model: Any, layout: MemberLayout) -> None:
+    def __init__(self, model: Model, layout: MemberLayout) -> None:
         super().__init__()
-        self.model = model
+        self.model = model.unwrapped
+        self._mode = model.needed_mode
         self._layout = layout
         self.eval()
 
@@ -41,7 +63,8 @@ class _Exportable(torch.nn.Module):  # type: ignore[misc]
             leaves.append(
                 value.to(getattr(torch, str(layout.call.float_dtype))) if value.is_floating_point() else value
             )
-        output = pass_arguments(self.model, layout.call, rebuild(layout.arguments.structure, leaves))
+        with self._mode or nullcontext():
+            output = pass_arguments(self.model, layout.call, rebuild(layout.arguments.structure, leaves))
         _, outputs = flatten_output(output)
         return tuple(value.unsqueeze(0) if layout.wraps_output else value for value in outputs)
 
@@ -50,26 +73,58 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
     """Yield the ways to write a module, the best first. Each may raise anything."""
     if any(spec.text for spec in task.inputs):
         raise UnsuitableError("it takes texts, and only a graph of tensors can be exported")
-    module = _Exportable(task.model.model, task.layout)
+    module = _Exportable(task.model, task.layout)
     example = dict(task.examples[0].inputs)
     if not task.layout.runs_alone:  # an exporter takes an axis of length 1 for a fixed one
         example = {name: values[:2] for name, values in concatenate([example, example]).items()}
     arguments = tuple(torch.from_numpy(example[spec.name].copy()) for spec in task.inputs)
-    others = (_write_torchscript,) if _has_torchscript(module) else (_export_to_onnx, _export_program)
-    for write in (_trace_to_onnx, *others):
-        yield partial(_write_quietly, write, task, module, arguments)
+    attempts = _Attempts(task, module, arguments)
+    yield partial(attempts.run, _trace_to_onnx)
+    if _has_torchscript(module):
+        yield partial(attempts.run, _write_torchscript)
+        return
+    slow_writers = {"to ONNX with torch.export": _export_to_onnx} if find_spec("onnxscript") else {}
+    for label, write in (slow_writers | {"as a torch.export program": _export_program}).items():
+        if attempts.is_hopeless:
+            return
+        with show_notes():
+            note(f"exporting '{task.model.name}' {label}, for at most {attempts.seconds:.0f} s ...")
+        yield partial(attempts.run, write)
+
+
+class _Attempts:
+    """Runs the exporters of one module, each quietly and with a time limit."""
+
+    def __init__(self, task: Task, module: Any, arguments: Sequence[Any]) -> None:
+        self._task = task
+        self._module = module
+        self._arguments = arguments
+        weights = sum(parameter.numel() for parameter in module.parameters())
+        checking_seconds = len(task.examples) * task.prober.slowest_seconds
+        self.seconds = EXPORT_SECONDS + _SECONDS_PER_WEIGHT * weights + checking_seconds
+        self.is_hopeless = False
+        """Whether the remaining exporters would repeat the step that has failed."""
+
+    def run(self, write: Callable[..., StoredMember]) -> StoredMember:
+        try:
+            with _silence_exporters(), torch.no_grad(), _preserve_state(self._module):
+                return call_with_limit(partial(write, self._task, self._module, self._arguments), self.seconds)
+        except TimeoutError:
+            self.is_hopeless = True
+            raise UnsuitableError(f"its export was stopped after {self.seconds:.0f} s") from None
+        except torch.onnx.OnnxExporterError as error:
+            self.is_hopeless = type(error).__name__ == "TorchExportError"  # the class is private
+            raise
+
+
+def _preserve_state(module: Any) -> AbstractContextManager[None]:
+    """An exporter that fails may leave its fake tensors in a cache of the module, which is pickled next."""
+    return LiveModule(module).preserve_state(in_eval_mode=False)
 
 
 def _has_torchscript(module: Any) -> bool:
     """Return whether a module has scripted parts, which neither torch.export nor pickle accepts."""
     return any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
-
-
-def _write_quietly(
-    write: Callable[..., StoredMember], task: Task, module: Any, arguments: Sequence[Any]
-) -> StoredMember:
-    with _silence_exporters(), torch.no_grad():
-        return write(task, module, arguments)
 
 
 @contextmanager
@@ -100,22 +155,37 @@ def _plan_export(task: Task, module: Any, arguments: Sequence[Any]) -> TorchExpo
 
 
 def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    try:
+        _trace(task, module, arguments, allows_lengths=False)
+    except _FrozenError as error:
+        with _preserve_state(module):
+            is_harmless = error.reads_only_lengths and has_fixed_lengths(task, module, arguments)
+        if not is_harmless:
+            raise
+        _trace(task, module, arguments, allows_lengths=True)
+    return _describe_onnx_file(task, task.make_path(".onnx"))
+
+
+def _trace(task: Task, module: Any, arguments: Sequence[Any], *, allows_lengths: bool) -> None:
+    def check(lines: Sequence[FrozenLine]) -> None:
+        suspects = [line for line in lines if not line.is_shape_assertion]
+        if any(not (allows_lengths and line.reads_length) for line in suspects):
+            raise _FrozenError(suspects)
+
     path = task.make_path(".onnx")
-    with record_frozen_lines() as lines:
-        if _has_torchscript(module):  # the exporter's own tracer cannot call it
-            module = torch.jit.trace(module, arguments, check_trace=False)
-    lines += _plan_export(task, module, arguments).trace(path)
-    if lines:
-        raise UnsuitableError(f"{lines[0]} reads a tensor in Python")
-    return _describe_onnx_file(task, path)
+    with _preserve_state(module):
+        if not _has_torchscript(module):
+            _plan_export(task, module, arguments).trace(path, check)
+            return
+        with record_frozen_lines() as lines:  # the exporter's own tracer cannot call scripted parts
+            traced = torch.jit.trace(module, arguments, check_trace=False)
+        check(lines)
+        _plan_export(task, traced, arguments).trace(path)
 
 
 def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
     path = task.make_path(".onnx")
-    try:
-        program = _plan_export(task, module, arguments).export(path)
-    except torch.onnx.OnnxExporterError as error:  # its message is only general advice
-        raise error.__cause__ or error from None
+    program = _plan_export(task, module, arguments).export(path)
     return _describe_onnx_file(add_guard_examples(task, program.exported_program), path)
 
 
@@ -131,7 +201,8 @@ def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
     path = task.make_path(".pt2")
     program.example_inputs = (tuple(map(torch.zeros_like, arguments)), {})  # the real ones are the user's data
     torch.export.save(program, path)
-    return StoredMember(path, {"format": ModelFormat.TORCH_EXPORT}, _map_positions(task))
+    notes = [] if find_spec("onnxscript") else [f"stored for torch, and not as ONNX; {_ONNXSCRIPT_REMEDY}"]
+    return _describe_torch_file(task, path, ModelFormat.TORCH_EXPORT, notes)
 
 
 def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
@@ -142,8 +213,9 @@ def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> Sto
     traced.save(str(path))
     # No other format holds scripted parts, and the line may be a harmless assertion.
     remedy = "if it decides a branch, pass the whole module through `torch.jit.script`"
-    notes = [f"{line} reads a tensor in Python, which tracing has frozen; {remedy}" for line in dict.fromkeys(lines)]
-    return StoredMember(path, {"format": ModelFormat.TORCH_SCRIPT}, _map_positions(task), warnings=notes)
+    places = dict.fromkeys(map(str, lines))
+    notes = [f"{place} reads a tensor in Python, which tracing has frozen; {remedy}" for place in places]
+    return _describe_torch_file(task, path, ModelFormat.TORCH_SCRIPT, notes)
 
 
 def _check_module(task: Task, exported: Any) -> None:
@@ -153,8 +225,10 @@ def _check_module(task: Task, exported: Any) -> None:
             check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
 
 
-def _map_positions(task: Task) -> dict[str, dict[str, str]]:
-    return {
+def _describe_torch_file(task: Task, path: Path, file_format: ModelFormat, notes: Sequence[str]) -> StoredMember:
+    source = {"format": file_format, "trained_with": make_pins({"torch": torch.__version__})}
+    positions = {
         "inputs": {spec.name: str(index) for index, spec in enumerate(task.inputs)},
         "outputs": {spec.name: str(index) for index, spec in enumerate(task.outputs)},
     }
+    return StoredMember(path, source, positions, warnings=notes)

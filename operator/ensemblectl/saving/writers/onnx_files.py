@@ -27,6 +27,9 @@ def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[st
         raise UnsuitableError("its outputs do not depend on its inputs")
     for example in task.examples:
         feed = {names[name]: example.inputs[name] for name in taken}
+        for own, values in feed.items():
+            if values.ndim == 1 and graph.ranks[own] == 2:  # Keras adds this axis, and so does the ONNX backend
+                feed[own] = values[:, None]
         with naming_shapes(example):
             check_outputs(example.outputs, graph.run(feed), tolerances.FP32.relative)
     return taken
@@ -34,6 +37,8 @@ def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[st
 
 def write_keras(task: Task) -> StoredMember:
     """Export a Keras model. The export runs in a process of its own, because it needs Keras's torch backend."""
+    if not hasattr(task.model.keras, "ops"):
+        raise UnsuitableError("it is a Keras 2 model, and only Keras 3 can be exported")
     if task.layout.runs_alone or len(task.inputs) != len(task.layout.arguments.leaves):
         raise UnsuitableError("only a Keras model that maps numeric rows to rows can be exported")
     with tempfile.TemporaryDirectory(dir=task.folder) as name:

@@ -17,6 +17,9 @@ from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.saving.definition import Model
 from ensemblectl.saving.prober import Prober
 
+CAUSE_CHARACTERS = 160
+"""The report has so much of a library's message."""
+
 
 class UnsuitableError(Exception):
     """A format cannot hold a model, or does not reproduce it. The next format is tried."""
@@ -70,7 +73,7 @@ def naming_shapes(example: Example) -> Iterator[None]:
         yield
     except Exception as error:  # the runtimes raise arbitrary exceptions
         shapes = ", ".join(str(list(values.shape)) for values in example.inputs.values())
-        cause = str(error) if isinstance(error, UnsuitableError) else summarize_error(error)
+        cause = str(error) if isinstance(error, UnsuitableError) else summarize_error(error)[:CAUSE_CHARACTERS]
         raise UnsuitableError(f"its export fails for inputs of shape {shapes}: {cause}") from error
 
 

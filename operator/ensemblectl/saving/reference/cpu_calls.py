@@ -1,0 +1,85 @@
+"""Calls the user's code as a process without a GPU will, although its tensors stay on the notebook's GPU."""
+
+from __future__ import annotations
+
+import traceback
+from operator import getitem
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_map_only
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ensemble_runtime.devices.placement import Placement
+from ensemble_runtime.devices.torch_placement import GPU_TYPES, Operator, PlacementMode
+from ensemblectl.saving.reference.live_modules import skip_compilation
+
+_MODULE_CONVERSIONS = {"to", "cuda", "cpu", "half", "bfloat16", "float", "__set__"}
+"""`Module.to` stores the results of these, so a copy would end up in the user's module."""
+
+
+class CpuMode(PlacementMode):
+    """Also replaces each tensor on a GPU by a copy on the CPU, as unpickling will."""
+
+    def __init__(self, *, widens_halves: bool) -> None:
+        super().__init__(Placement(widens_halves=widens_halves))
+        self._copies = WeakIdKeyDictionary()
+
+    @property
+    def has_changed_calls(self) -> bool:
+        """Whether the code has run differently than in the notebook."""
+        return self.seen_gpu is not None or self.has_seen_halves
+
+    def __torch_function__(self, operator: Operator, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        is_conversion = getattr(operator, "__name__", "") in _MODULE_CONVERSIONS
+        if is_conversion and args and _is_on_gpu(args[0]) and _is_converting_module():
+            return args[0]
+        args, kwargs = tree_map_only(_is_on_gpu, self._copy, (args, kwargs))
+        return super().__torch_function__(operator, types, args, kwargs)
+
+    def _copy(self, tensor: Any) -> Any:
+        self.seen_gpu = tensor.device
+        if tensor not in self._copies:
+            with torch.inference_mode(False):  # a later call may use it outside of that mode
+                self._copies[tensor] = self.place(tensor.detach(), "cpu")
+        return self._copies[tensor]
+
+
+def _is_on_gpu(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.device.type in GPU_TYPES
+
+
+def _is_converting_module() -> bool:
+    return any(frame.f_code is torch.nn.Module._apply.__code__ for frame, _ in traceback.walk_stack(None))
+
+
+class CallsInMode:
+    """Stands for a model or a function, whose calls and methods run in a mode. It is pickled as that object alone."""
+
+    __slots__ = ("__wrapped__", "_mode")  # `__dict__` is that of the object
+
+    def __init__(self, target: Any, mode: PlacementMode) -> None:
+        self.__wrapped__ = target
+        self._mode = mode
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        with skip_compilation(), self._mode:
+            return self.__wrapped__(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self.__wrapped__, name)
+        return CallsInMode(value, self._mode) if name in ("predict", "predict_proba") else value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getitem, ([self.__wrapped__], 0)
+
+
+def call_as_written(target: Any, mode: CpuMode) -> CallsInMode:
+    """Return a callable that has run in a mode as it is in the notebook. Its arguments follow it to its GPU."""
+    device = torch.device("cpu" if mode.seen_gpu is None else mode.seen_gpu)
+    return CallsInMode(target, PlacementMode(Placement(str(device))))
+
+
+def has_gpu() -> bool:
+    """Return whether torch can use a GPU in this process."""
+    return bool(torch.cuda.is_available() or torch.mps.is_available() or torch.xpu.is_available())

@@ -1,0 +1,39 @@
+"""Loads the eager members that `gpu.py` has saved as a cell does, on the CPU and on the GPU."""
+
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from ensemble_runtime.backends.python import LoadContext, instantiate_class
+
+ROWS = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
+
+
+def load(device, precision, member_class, folder):
+    member = member_class()
+    member.load(LoadContext(folder, device, 1, precision))
+    return member
+
+
+def count_allocations():
+    return torch.cuda.memory_stats().get("allocation.all.allocated", 0)
+
+
+def predict(name, device, precision):
+    before = count_allocations()
+    member = instantiate_class(Path(f"saved/members/{name}.zip"), "SavedTorchMember", partial(load, device, precision))
+    has_weights_on_gpu = count_allocations() > before
+    (output,) = member.predict(dict.fromkeys(member.inputs, ROWS)).values()
+    has_used_gpu = count_allocations() > before
+    assert has_weights_on_gpu == has_used_gpu == (device != "cpu"), name
+    return output
+
+
+for name in ("sorting", "from-cpu", "callable"):
+    expected = predict(name, "cpu", "FP32")
+    np.testing.assert_allclose(predict(name, "cuda:0", "FP32Strict"), expected, atol=1e-6, err_msg=name)
+    for precision in ("FP32", "FP16"):  # only the GPU rounds
+        difference = abs(predict(name, "cuda:0", precision) - expected).max()
+        assert 1e-6 < difference < 1e-2, (name, precision, difference)

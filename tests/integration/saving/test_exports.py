@@ -1,0 +1,138 @@
+"""Which exporter `save` uses for a torch module, and what it reports if none works. These tests start no server."""
+
+from __future__ import annotations
+
+import statistics
+import threading
+
+import numpy as np
+import onnxruntime
+import pytest
+import torch
+from torch import nn
+
+import ensemblectl
+from ensemble_runtime.config.formats import source_info
+from ensemble_runtime.devices.placement import apply_placement
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.saving.writers import networks
+
+ROWS = np.random.default_rng(0).normal(size=(8, 4)).astype(np.float32)
+
+
+class Calling(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+        self.scale = nn.Parameter(torch.ones(4))  # this fixes the width
+
+    def forward(self, rows):
+        return self.function(self.scale * rows)
+
+
+def save(folder, function, dtype=torch.float32):
+    members = {"m": (Calling(function).to(dtype).eval(), lambda record: record["x"][None])}
+    records = [{"x": row} for row in ROWS[:3]]
+    return ensemblectl.save(folder / "saved", members, lambda y, _: y["m"][0], data=records, verify=False)
+
+
+@pytest.fixture
+def only_tracer(monkeypatch):
+    def fail(*_):
+        raise RuntimeError("a later reason")
+
+    monkeypatch.setattr(networks, "_export_to_onnx", fail)
+    monkeypatch.setattr(networks, "_export_program", fail)
+
+
+def locate_body(function):
+    return f"{__file__}:{function.__code__.co_firstlineno + 1}"
+
+
+def branch_on_value(rows):
+    return rows.half() if rows.sum() > -100 else -rows
+
+
+def loop_over_steps(rows):
+    assert rows.shape[1] == 4
+    steps = rows.transpose(0, 1)
+    state = steps[len(steps) - 1]
+    for step in steps:
+        state = torch.tanh(state + step)
+    return state[:, None]
+
+
+def count_large_batch(rows):
+    return rows + len(rows[40:])
+
+
+def count_outliers(rows):
+    return rows + len(rows[rows > 1e9])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])  # the second runs in a `TorchFunctionMode`
+def test_eager_member_may_use_gpus_and_reports_the_first_reason(tmp_path, only_tracer, capsys, dtype):
+    report = save(tmp_path, branch_on_value, dtype)
+
+    (warning,) = [warning for warning in report.warnings if "not accelerated" in warning]
+    assert warning.endswith(f": {locate_body(branch_on_value)} reads a tensor in Python")
+    assert "exporting 'm' to ONNX with torch.export" in capsys.readouterr().err
+    spec = read_manifest(report.manifest).ensemble.spec
+    assert spec.gpu_frameworks == {"torch"}
+    assert source_info(spec.members[0].model).image == "full"
+
+
+def test_reason_within_a_library_names_the_users_line_too(tmp_path, only_tracer):
+    def call_library(rows):
+        return rows * statistics.fmean([rows[0, 0]])
+
+    report = str(save(tmp_path, call_library))
+    assert "statistics.py" in report
+    assert f"(from {locate_body(call_library)})" in report
+
+
+def test_loop_over_a_fixed_axis_and_an_assertion_need_no_slow_exporter(tmp_path, only_tracer):
+    report = save(tmp_path, loop_over_steps)
+
+    session = onnxruntime.InferenceSession(report.manifest.parent / "members/m.onnx")
+    (output,) = session.run(None, {session.get_inputs()[0].name: ROWS})
+    np.testing.assert_allclose(output, loop_over_steps(torch.tensor(ROWS)).numpy(), atol=1e-5)
+
+
+@pytest.mark.parametrize("function", [count_large_batch, count_outliers])
+def test_length_that_only_other_inputs_change_is_not_traced(tmp_path, only_tracer, function):
+    assert save(tmp_path, function).formats == {"m": "Python"}
+
+
+def test_export_that_never_ends_is_stopped(tmp_path, monkeypatch):
+    def hang(*_):
+        while True:
+            threading.Event().wait(0.01)
+
+    monkeypatch.setattr(networks, "EXPORT_SECONDS", 0.1)
+    monkeypatch.setattr(networks, "_trace_to_onnx", hang)
+    report = save(tmp_path, loop_over_steps)
+
+    assert report.formats == {"m": "Python"}
+    assert "its export was stopped after" in str(report)
+
+
+def test_missing_onnxscript_is_reported_and_torch_is_pinned(tmp_path, monkeypatch):
+    monkeypatch.setattr(networks, "find_spec", lambda _: None)
+    report = save(tmp_path, lambda rows: rows if rows.size(1) == 4 else -rows)
+
+    assert report.formats == {"m": "TorchExport"}
+    assert "install onnxscript" in str(report)
+    (member,) = read_manifest(report.manifest).ensemble.spec.members
+    assert member.model.trained_with == (f"torch=={torch.__version__.partition('+')[0]}",)
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_placement_keeps_the_fused_kernels_of_a_transformer():
+    encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), 1).eval()
+    tokens = torch.tensor(ROWS)[None]
+    padding = torch.arange(len(ROWS))[None] > 5
+    with torch.no_grad():
+        expected = encoder(tokens, src_key_padding_mask=padding)
+        with apply_placement():
+            torch.testing.assert_close(encoder(tokens.cuda(), src_key_padding_mask=padding), expected)
