@@ -219,6 +219,11 @@ class Placement(Schema):
         "Image of the serving and profiling pods, derived from a runtime image of the operator's version. It needs the "
         "Helm value `allowCustomCode`. Default: the smallest runtime image that fits."
     )
+    image_variant: Literal["onnx", "full", "cuda12"] | None = optional(
+        "The runtime image whose torch and CUDA the pods need: onnx (neither), full (CUDA 13) or cuda12. It describes "
+        "`image`, or else selects one of the chart's images. GPUs that it does not support are skipped. "
+        "`ensemblectl push` sets it."
+    )
     image_pull_secrets: Annotated[tuple[ObjectName, ...], distinct()] = Field(
         (), max_length=MAX_PULL_SECRETS, description="Image pull Secrets of the pods.", json_schema_extra=SET
     )

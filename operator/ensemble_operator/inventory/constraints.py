@@ -148,6 +148,8 @@ class NodeConstraints:
     preferred: tuple[PreferredNodes, ...] = ()
     can_use_gpus: bool = True
     """Whether any member may run on a GPU. Otherwise the taint nvidia.com/gpu counts like any other."""
+    has_cuda: bool = True
+    """Whether its image can use any GPU."""
 
     @property
     def key(self) -> Hashable:
@@ -155,7 +157,7 @@ class NodeConstraints:
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot, self.sharing
         quotas = tuple(sorted(self.gpu_quotas.items())), self.millis
-        nodes = self.required, self.can_use_gpus
+        nodes = self.required, self.can_use_gpus, self.has_cuda
         return *asked, self.volumes, quotas, self.priority, self.frameworks, self.gpu_images, nodes
 
     def matches_affinity(self, node: Node) -> bool:
@@ -172,6 +174,8 @@ class NodeConstraints:
 
     def explain_unsupported_gpus(self, node: Node) -> dict[str, str]:
         """Return the reason for each GPU type of a node on which no image can run the ensemble's members."""
+        if DeviceKind.GPU in self.kinds and self.can_use_gpus and not self.has_cuda:
+            return {kind: f"placement.imageVariant 'onnx' has no CUDA for its {kind}" for kind in node.gpu_platforms}
         return {
             kind: reason
             for kind, platform in node.gpu_platforms.items()

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 
+from ensemble_operator.api.placement import Placement
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.inventory.slices import ResourceSlice
-from ensemble_runtime.config.gpu_support import OTHER_VENDORS_NOTE, CudaBuild, GpuPlatform, select_build
+from ensemble_runtime.config.gpu_support import BUILDS, OTHER_VENDORS_NOTE, CudaBuild, GpuPlatform, select_build
 
 _DRIVER_LABELS = ("nvidia.com/cuda.driver-version.major", "nvidia.com/cuda.driver.major")
 _CAPABILITIES = {"K80": "3.7", "M60": "5.2", "P100": "6.0", "P4": "6.1", "P40": "6.1", "V100": "7.0", "V100S": "7.0"}
@@ -27,6 +28,13 @@ def read_gpu_platform(gpu: Device, node: NodeRecord | None, slices: Iterable[Res
     known = next((_CAPABILITIES[word] for word in re.split(r"\W", gpu.type.upper()) if word in _CAPABILITIES), "")
     capability = attributes.get("cudaComputeCapability") or (f"{major}.{minor}" if major and minor else known)
     return GpuPlatform.parse(driver, capability)
+
+
+def list_usable_builds(placement: Placement, installed: tuple[CudaBuild, ...]) -> tuple[CudaBuild, ...]:
+    """Return the builds that an ensemble's pods may get. `installed` is empty if GPUs are not matched with images."""
+    has_own_image = placement.image is not None
+    available = BUILDS if has_own_image and installed else installed
+    return tuple(build for build in available if build.image == placement.image_variant) or installed
 
 
 def explain_unsupported_gpu(

@@ -55,6 +55,7 @@ from ensemble_operator.manifests.transforms import get_planned_transforms
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.versions.pins import to_versions
 
 STACKING = "stacking"
 
@@ -102,7 +103,7 @@ def build_replica_objects(
             objects.append(build_claim_template(owner.metadata(name, common_labels), claimed, settings))
 
         image = settings.image(ensemble, part.devices)
-        has_torch = image in (settings.image_full, *settings.gpu_images.values())
+        has_torch = image in (settings.image_full, *settings.gpu_images.values()) or _declares_torch(ensemble.spec)
         resources = compute_resources(part, plan, config, torch=has_torch)
         spare = _compute_update_bytes(ensemble.spec, part, plan, settings.rules, resources.memory_bytes)
         is_simulated = part.of(DeviceKind.SIMULATED) == part.devices
@@ -191,6 +192,13 @@ def build_pod_configs(
     urls = [(part, f"http://{pod_name(part)}.{service}:{PORT}") for part in rest]
     shards = ((part, build_shard_config(ensemble, digests, plan, part)) for part in rest)
     return [(head, build_head_config(ensemble, digests, plan, head, urls)), *shards]
+
+
+def _declares_torch(spec: EnsembleSpec) -> bool:
+    """Return whether `placement.imageVariant` has torch, or a pin has added it to that variant."""
+    if spec.placement.image_variant != "onnx":
+        return spec.placement.image_variant is not None
+    return any("torch" in to_versions(source.trained_with or ()) for source in model_volumes.list_sources(spec))
 
 
 def _compute_update_bytes(spec: EnsembleSpec, part: PodPlan, plan: Plan, limits: ResourceLimits, needed: int) -> int:

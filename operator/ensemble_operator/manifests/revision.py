@@ -65,6 +65,7 @@ _PLACEMENT_FIELDS = {
     "runtime_class_name",
     "service_account_name",
     "image",
+    "image_variant",
     "image_pull_secrets",
     "labels",
     "annotations",

@@ -106,6 +106,10 @@ class PodSettings:
 
     def select_variant(self, spec: EnsembleSpec, devices: Sequence[Device]) -> str:
         """Return the key in `images` of the smallest image that can serve the members on these devices."""
+        variant = spec.placement.image_variant
+        if variant is not None:
+            # An installation with only one image for GPUs has it as `full`, whichever CUDA it contains.
+            return variant if variant in self.images else "full"
         models = [member.model for member in spec.members]
         stacking = spec.combination.model
         sources = [*models, stacking] if stacking else models

@@ -1344,6 +1344,10 @@ spec:
 
                         - inputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
 
+                        - inputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
+                        `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
+                        output the datatype BYTES and the shape []. One of JSON.
+
                         - outputs <array>: The results of the combine function, if there is one.
 
                         - outputs[].*: The fields of `spec.inputs`, and the following.
@@ -1352,6 +1356,10 @@ spec:
                         BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
 
                         - outputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - outputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
+                        `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
+                        output the datatype BYTES and the shape []. One of JSON.
 
                         - batched <boolean>: The functions run once for the records of many requests. Default: false.
 
@@ -1425,6 +1433,10 @@ spec:
 
                         - inputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
 
+                        - inputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
+                        `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
+                        output the datatype BYTES and the shape []. One of JSON.
+
                         - outputs <array>: The outputs of an item. Default: those of its parts.
 
                         - outputs[].*: The fields of `spec.inputs`, and the following.
@@ -1433,6 +1445,10 @@ spec:
                         BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
 
                         - outputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - outputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
+                        `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
+                        output the datatype BYTES and the shape []. One of JSON.
 
                         - batched <boolean>: The class is a `BatchTransform`. Default: false.
 
@@ -1478,6 +1494,10 @@ spec:
                         BYTES, an input may also be the tensor. `serving.maxBodyMib` limits the size of a file.
 
                         - inputs[].onRequest <boolean>: For an output: it is computed only if a request names it.
+
+                        - inputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
+                        `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
+                        output the datatype BYTES and the shape []. One of JSON.
 
                         - predictor <string>: The predictor''s folder, relative to the file `generator`. Only `ensemblectl
                         verify` reads it.
@@ -2819,6 +2839,15 @@ spec:
                       version. It needs the Helm value `allowCustomCode`. Default: the smallest runtime image that fits.'
                     maxLength: 512
                     pattern: ^[A-Za-z0-9][-A-Za-z0-9._:/@]*$
+                    type: string
+                  imageVariant:
+                    description: 'The runtime image whose torch and CUDA the pods need: onnx (neither), full (CUDA 13) or
+                      cuda12. It describes `image`, or else selects one of the chart''s images. GPUs that it does not support
+                      are skipped. `ensemblectl push` sets it.'
+                    enum:
+                    - onnx
+                    - full
+                    - cuda12
                     type: string
                   imagePullSecrets:
                     default: []

@@ -118,6 +118,7 @@ from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_platforms import list_usable_builds
 from ensemble_operator.inventory.prices import compute_node_prices
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
@@ -785,7 +786,7 @@ class _SchedulingCycle:
         if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
         constraints, priority_class = build_constraints(spec, tuple(reaches)), self._ranker.get_priority_class(spec)
-        constraints = replace(constraints, gpu_images=self._scheduler.gpu_images)
+        constraints = replace(constraints, gpu_images=list_usable_builds(spec.placement, self._scheduler.gpu_images))
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
         if preempts and DeviceKind.GPU in constraints.kinds:
             return replace(constraints, priority=priority_class.value)

@@ -154,6 +154,7 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
         pinned=spec.placement.device_pinning is DevicePinning.STRICT,
         volumes=volumes,
         frameworks=spec.gpu_frameworks,
+        has_cuda=spec.placement.image_variant != "onnx",
         sharing=spec.devices.sharing is not None,
     )
 

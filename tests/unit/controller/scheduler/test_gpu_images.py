@@ -9,6 +9,7 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, SLICES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.node import parse_node
@@ -96,6 +97,45 @@ def image_of(pod):
 )
 def test_image_fits_the_node(machine, model_format, image):
     assert image_of(Operator(model_format).render(machine)) == image
+
+
+def place(settings=None, **placement):
+    operator = Operator(**settings or {})
+    operator.scheduler.policy = TenantPolicy(custom_code_namespaces=("*",))
+    operator.ensemble["spec"]["placement"] = placement
+    return operator
+
+
+@pytest.mark.parametrize(
+    ("variant", "machine", "reason"),
+    [
+        ("full", node("570", "8.0"), "needs driver 580"),
+        ("full", node("580", "7.0"), "compute capability 7.0"),
+        ("onnx", node(), "has no CUDA"),
+    ],
+)
+def test_own_image_skips_gpus_that_only_another_variant_supports(variant, machine, reason):
+    assert image_of(place(image="own").render(machine)) == "own"
+
+    decision = place(image="own", imageVariant=variant).decide(machine)
+
+    assert not decision.placement.plans and reason in decision.shortage.message
+
+
+def test_own_image_may_have_a_variant_that_the_chart_lacks():
+    operator = place({"runtime_image_cuda12": ""}, image="own", imageVariant="cuda12")
+    assert image_of(operator.render(node("535", "8.0"))) == "own"
+
+
+def test_variant_selects_an_image_of_the_chart():
+    assert image_of(place(imageVariant="cuda12").render(node("580", "9.0"))) == "cuda12"
+
+
+def test_own_image_with_torch_gets_the_memory_of_the_full_image():
+    def read_memory(**placement):
+        return place(**placement).render(node())["spec"]["containers"][0]["resources"]["requests"]["memory"]
+
+    assert read_memory(image="own", imageVariant="full") == read_memory() != read_memory(image="own")
 
 
 def test_image_fits_the_dra_attributes():
