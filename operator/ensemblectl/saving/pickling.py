@@ -13,7 +13,7 @@ import marshal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -23,6 +23,11 @@ import cloudpickle
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.functions.archive import MODULES_KEY, Header, MemberStandIn, add_cache
 from ensemble_runtime.functions.layout import Form, Value
+from ensemble_runtime.functions.settings import read_settings
+from ensemble_runtime.versions.pins import CLOUDPICKLE
+from ensemblectl.saving.capture.canonical import CanonicalPickler
+from ensemblectl.saving.capture.findings import get_captures
+from ensemblectl.saving.capture.reducers import reduce_by_reference, reduce_transformer
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.user_code import (
@@ -32,6 +37,9 @@ from ensemblectl.saving.user_code import (
     list_names,
     pin_packages,
     read_source_lines,
+    relocate_code,
+    select_installed,
+    shorten_filename,
 )
 
 LARGE_BYTES = 5 * 2**20
@@ -75,16 +83,21 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if id(obj) in self._members:
             return MemberStandIn, (self._members[id(obj)],), _read_light_attributes(obj, findings.names)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
-            return marshal.loads, (marshal.dumps(obj, _MARSHAL_VERSION),)
+            return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
         if is_user_module(obj):
             kept = findings.names | _MODULE_ATTRIBUTES
             attributes = {name: value for name, value in vars(obj).items() if name in kept}
+            if attributes.get("__file__") and "__file__" not in findings.names:
+                attributes["__file__"] = shorten_filename(attributes["__file__"])
             # An empty path makes a package importable without its folder.
             return ModuleType, (obj.__name__,), attributes | ({"__path__": []} if "__path__" in vars(obj) else {})
         if isinstance(obj, _CACHED_FUNCTION) and is_user_module(sys.modules.get(obj.__module__)):
             return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
         findings.packages.add(module)
+        for reduce in (reduce_by_reference, reduce_transformer):
+            if (reduced := reduce(obj)) is not NotImplemented:
+                return reduced
         reduced = super().reducer_override(obj)
         if isinstance(obj, FunctionType) and reduced is not NotImplemented and obj not in findings.functions:
             self._record_function(obj)
@@ -145,9 +158,28 @@ def _pickling_user_modules_by_value() -> Iterator[None]:
             cloudpickle.unregister_pickle_by_value(module)
 
 
-def _dump(file: Any, value: object, findings: _Findings, members: Mapping[int, str]) -> None:
+def _explore(value: object, findings: _Findings, members: Mapping[int, str]) -> None:
+    """Add to the findings, with the fast pickler."""
     with _pickling_user_modules_by_value():
-        _Pickler(file, findings, members).dump(value)
+        _Pickler(_Counter(), findings, members).dump(value)
+
+
+def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has_code: bool) -> Pickled:
+    """Pickle a value whose findings are complete, and report them to `collect_captures`."""
+    captures = get_captures()
+    for function in findings.functions:
+        captures.add_function(function)
+    file = io.BytesIO()
+    with _pickling_user_modules_by_value():
+        CanonicalPickler(file, _Pickler(_Counter(), findings, members), captures.add_object).dump(value)
+    modules = select_installed(findings.packages) | ({CLOUDPICKLE} if has_code else set())
+    captures.modules |= modules
+    header = Header(
+        pins=pin_packages(modules, has_code=has_code),
+        sources=read_source_lines(findings.functions),
+        settings=read_settings([name for name, module in list(sys.modules.items()) if module is not None]),
+    )
+    return Pickled(file.getvalue(), header)
 
 
 def pickle_objects(
@@ -173,9 +205,9 @@ def pickle_objects(
     findings = _Findings(packages={"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])})
     while True:
         known = len(findings.functions)
-        file = io.BytesIO()
+        content = {**objects, MODULES_KEY: dict(sorted(findings.user_modules.items()))}
         try:
-            _dump(file, {**objects, MODULES_KEY: dict(findings.user_modules)}, findings, names_by_id)
+            _explore(content, findings, names_by_id)
         except Exception as error:  # an object's own methods may raise anything
             culprits = [name for name, size in _measure_captured(objects, findings, names_by_id) if size is None]
             cause = f"`{culprits[-1]}`" if culprits else "an object that is referred to"
@@ -183,9 +215,9 @@ def pickle_objects(
             raise SaveError(f"{subject}: {cause} cannot be pickled ({summarize_error(error)}); {remedy}") from error
         if len(findings.functions) == known:
             break
-    header = Header(pins=pin_packages(findings.packages), sources=read_source_lines(findings.functions))
-    sizes = _measure_captured(objects, findings, names_by_id) if file.tell() >= LARGE_BYTES and members else ()
-    return Pickled(file.getvalue(), header, {name: size for name, size in sizes if size and size >= LARGE_BYTES})
+    pickled = _dump(content, findings, names_by_id, has_code=True)
+    sizes = _measure_captured(objects, findings, names_by_id) if len(pickled.content) >= LARGE_BYTES and members else ()
+    return replace(pickled, large_objects={name: size for name, size in sizes if size and size >= LARGE_BYTES})
 
 
 def pickle_estimator(estimator: Any) -> Pickled:
@@ -193,12 +225,11 @@ def pickle_estimator(estimator: Any) -> Pickled:
     findings = _Findings()
     while True:
         known = len(findings.functions)
-        file = io.BytesIO()
-        _dump(file, estimator, findings, {})
+        _explore(estimator, findings, {})
         if findings.user_modules:
             raise ImportError(f"a step imports {next(iter(findings.user_modules))} when it runs")
         if len(findings.functions) == known:
-            return Pickled(file.getvalue(), Header(pins=pin_packages(findings.packages, has_code=bool(known))))
+            return _dump(estimator, findings, {}, has_code=bool(known))
 
 
 def _index_members(members: Sequence[Model]) -> dict[int, str]:

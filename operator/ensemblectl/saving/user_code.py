@@ -9,15 +9,14 @@ import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
-from importlib import metadata
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-from ensemble_runtime.versions.pins import CLOUDPICKLE, MAX_PINS, PYTHON, Pins, make_pins, select_required
+from ensemble_runtime.versions.pins import PYTHON, Pins, make_pins
+from ensemblectl.saving.dependencies.installed import limit_pins, read_installation
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
-_OWN_DISTRIBUTION = "ensemblectl"
 _PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
 
 
@@ -105,23 +104,37 @@ def read_source_lines(functions: Iterable[FunctionType]) -> dict[str, dict[int, 
             for _, _, number in code.co_lines():
                 line = linecache.getline(code.co_filename, number or 0)
                 if number and line:
-                    sources.setdefault(code.co_filename, {})[number] = line
-    return sources
+                    sources.setdefault(shorten_filename(code.co_filename), {})[number] = line
+    return {filename: dict(sorted(lines.items())) for filename, lines in sorted(sources.items())}
 
 
-@cache
-def _list_distributions() -> dict[str, list[str]]:
-    return dict(metadata.packages_distributions())
+def shorten_filename(filename: str) -> str:
+    """Remove the folder of a checkout or of a notebook's process, which would change the digest of equal code."""
+    path = Path(filename)
+    if not path.is_absolute() or not _PACKAGE_FOLDERS.isdisjoint(path.parts):
+        return filename
+    if path.parent.name.startswith("ipykernel_"):
+        return path.name
+    roots = {Path(entry).absolute() for entry in sys.path}
+    for parent in path.parents:
+        if parent in roots:
+            return path.relative_to(parent).as_posix()
+    return filename
 
 
-def pin_packages(modules: Iterable[str], *, has_code: bool = True) -> Pins:
+def relocate_code(code: CodeType) -> CodeType:
+    """Return code with the short name of its file."""
+    constants = [relocate_code(value) if isinstance(value, CodeType) else value for value in code.co_consts]
+    return code.replace(co_filename=shorten_filename(code.co_filename), co_consts=tuple(constants))
+
+
+def select_installed(modules: Iterable[str]) -> set[str]:
+    """Return the modules that are not the user's own."""
+    return {name for name in modules if not is_user_module(sys.modules.get(name.partition(".")[0]))}
+
+
+def pin_packages(modules: Iterable[str], *, has_code: bool) -> Pins:
     """Return the versions of the packages that provide these modules. Pickled code also pins Python."""
-    packages = {name.partition(".")[0] for name in modules} | ({CLOUDPICKLE} if has_code else set())
-    versions = {PYTHON: sys.version} if has_code else {}
-    for package in packages:
-        if not is_user_module(sys.modules.get(package)):
-            names = set(_list_distributions().get(package, ())) - {_OWN_DISTRIBUTION}
-            versions |= {name: metadata.version(name) for name in names}
-    pins = make_pins(versions)
-    by_priority = dict.fromkeys((*select_required(pins), *pins))
-    return tuple(sorted(list(by_priority)[:MAX_PINS]))
+    installation = read_installation()
+    python = make_pins({PYTHON: sys.version}) if has_code else ()
+    return limit_pins((*python, *installation.pin(installation.find_packages(modules))))

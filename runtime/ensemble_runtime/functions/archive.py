@@ -17,9 +17,10 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.devices.placement import ON_CPU, Placement, load_pickle
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.functions.settings import Settings, apply_settings
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
-from ensemble_runtime.versions.pins import PYTHON, normalize_name, to_versions
+from ensemble_runtime.versions.pins import PYTHON, SCIKIT_LEARN, normalize_name, to_versions
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +38,8 @@ class Header(BaseModel):
     pins: tuple[str, ...]
     sources: dict[str, dict[int, str]] = {}
     """The lines of the user's code by file and number, for tracebacks. A notebook's cells exist in no file."""
+    settings: dict[str, Settings] = {}
+    """The changed global settings of libraries, by module."""
 
 
 class MemberStandIn:
@@ -97,10 +100,17 @@ def read_archive(
             objects = load_pickle(file, placement)
     except ImportError as error:
         raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
+    apply_settings(header.settings, _list_used_modules(header))
     module_globals = [vars(module) for module in objects[MODULES_KEY].values()]
     limit_estimator_threads([objects, module_globals], threads)
     sys.modules.update(objects[MODULES_KEY])
     return (root / _LAYOUT).read_bytes(), objects
+
+
+def _list_used_modules(header: Header) -> set[str]:
+    """Return the loaded modules, and those that a function may import later. An image may lack all others."""
+    modules = {name for name, module in list(sys.modules.items()) if module is not None}
+    return modules | {"sklearn" if name == SCIKIT_LEARN else name for name in to_versions(header.pins)} | {"decimal"}
 
 
 def _check_versions(header: Header) -> None:
@@ -122,4 +132,6 @@ def _suggest_packages(header: Header, error: ImportError) -> str:
         return IMAGE_REMEDY
     package = normalize_name((error.name or "").partition(".")[0])
     pins = [pin for pin in header.pins if pin.startswith(f"{package}==")]
-    return f"install {pins[0]}" if pins else "install the packages that `trainedWith` lists in the manifest"
+    if pins:
+        return f"install {pins[0]}"
+    return "install the packages that `trainedWith` lists in the manifest, and any wheels in packages/ beside it"
