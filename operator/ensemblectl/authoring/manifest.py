@@ -9,6 +9,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemblectl.authoring.manifest_layout import WIDTH, format_string, lay_out_columns
@@ -17,7 +18,7 @@ _INDENT = "  "
 _PLAIN_URI = re.compile(r"[a-z][a-z0-9+.-]*://\S*[^\s:]")
 _PLAIN_DIGEST = re.compile(r"(?=..+[abcdf])[0-9a-f]{64}")
 """YAML could read another digest as a number, such as 12...34, 12...e34 or 0b10...01."""
-_PER_COLUMN_FIELDS = ("columnTypes", "examples")
+PER_COLUMN_FIELDS = ("columnTypes", "examples")
 """`lay_out_columns` gives these fields several lines, so the mappings around them need the block style."""
 
 
@@ -27,18 +28,27 @@ class Commented:
 
     value: object
     comment: str = ""
+    above: Sequence[str] = ()
+    """The lines of a comment before it."""
 
 
 def format_manifest(name: str, spec: Mapping[str, object]) -> str:
     """Return an InferenceEnsemble. Any field of `spec`, and any mapping in a list, may be `Commented`."""
-    lines = [
-        f"apiVersion: {API_VERSION}",
-        "kind: InferenceEnsemble",
-        "metadata:",
-        f"  name: {format_string(name)}",
-        "spec:",
-        *_indent(_format_mapping(spec)),
-    ]
+    return format_document(build_document(name, spec))
+
+
+def build_document(name: str, spec: Mapping[str, object]) -> dict[str, Any]:
+    """Return an InferenceEnsemble as plain values."""
+    return {"apiVersion": API_VERSION, "kind": "InferenceEnsemble", "metadata": {"name": name}, "spec": spec}
+
+
+def format_document(document: Any) -> str:
+    """Return a resource as YAML. If the whole is `Commented`, those lines are the last."""
+    if isinstance(document, Commented):
+        return format_document(document.value) + "".join(f"{line}\n" for line in _format_comments(document.above))
+    lines = []
+    for key, value in document.items():
+        lines += _format_field(key, value, is_block=True)
     return lay_out_columns("\n".join(lines) + "\n")
 
 
@@ -49,12 +59,12 @@ def _format_mapping(mapping: Mapping[str, object]) -> list[str]:
     return lines
 
 
-def _format_field(key: str, value: object) -> list[str]:
+def _format_field(key: str, value: object, *, is_block: bool = False) -> list[str]:
     if isinstance(value, Commented):
-        return _add_comment(_format_field(key, value.value), value.comment)
+        return _add_comment(_format_field(key, value.value, is_block=is_block), value)
 
     heading = f"{format_string(key)}:"
-    if isinstance(value, Mapping) and not _fits_line(value):
+    if isinstance(value, Mapping) and value and (is_block or not _fits_line(value)):
         return [heading, *_indent(_format_mapping(value))]
     if isinstance(value, tuple | list) and _is_block_list(value):
         lines = [heading]
@@ -68,10 +78,10 @@ def _format_field(key: str, value: object) -> list[str]:
 
 def _format_item(item: object) -> list[str]:
     if isinstance(item, Commented):
-        return _add_comment(_format_item(item.value), item.comment)
+        return _add_comment(_format_item(item.value), item)
     if isinstance(item, Mapping) and not _fits_line(item):
-        first, *rest = _format_mapping(item)
-        return [f"- {first}", *_indent(rest)]
+        comments, (first, *rest) = _split_comments(_format_mapping(item))
+        return [*comments, f"- {first}", *_indent(rest)]
     return f"- {_format_value(item)}".split("\n")
 
 
@@ -98,7 +108,7 @@ def _fits_line(value: object) -> bool:
 
 def _needs_own_lines(value: object) -> bool:
     if isinstance(value, Mapping):
-        has_column_field = any(key in value for key in _PER_COLUMN_FIELDS)
+        has_column_field = any(key in value for key in PER_COLUMN_FIELDS)
         return has_column_field or any(map(_needs_own_lines, value.values()))
     if isinstance(value, tuple | list):
         return any(map(_needs_own_lines, value))
@@ -135,7 +145,18 @@ def _indent(lines: Sequence[str]) -> list[str]:
     return [_INDENT + line for line in lines]
 
 
-def _add_comment(lines: list[str], comment: str) -> list[str]:
-    if not comment:
-        return lines
-    return [f"{lines[0]}  # {comment}", *lines[1:]]
+def _add_comment(lines: list[str], commented: Commented) -> list[str]:
+    comments, (first, *rest) = _split_comments(lines)
+    if commented.comment:
+        first += f"  # {commented.comment}"
+    return [*_format_comments(commented.above), *comments, first, *rest]
+
+
+def _split_comments(lines: list[str]) -> tuple[list[str], list[str]]:
+    """Return the leading lines of comments, and the others."""
+    start = next(index for index, line in enumerate(lines) if not line.startswith("#"))
+    return lines[:start], lines[start:]
+
+
+def _format_comments(texts: Sequence[str]) -> list[str]:
+    return [f"# {text}".rstrip() for text in texts]

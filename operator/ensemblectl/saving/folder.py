@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ensemblectl.local.training.wheels import PACKAGES
+from ensemblectl.saving.dependencies.wheels import is_saved_wheel
 from ensemblectl.saving.errors import SaveError
 
 MEMBERS = "members"
@@ -14,12 +17,13 @@ FUNCTIONS = "functions.zip"
 SAMPLES = "ensemble.samples.npz"
 BACKGROUND = "background.npz"
 MANIFEST = "ensemble.yaml"
+GENERATED = ".generated.json"
+"""The manifest without the user's settings, from which the next `save` recognizes them."""
 
 _OLD_RESULTS = "results.npz"
 """Release 0.6.0 wrote it in place of the samples."""
 _HEADING = b"# Written by ensemblectl.save"
-_ENTRIES = (MEMBERS, FUNCTIONS, SAMPLES, BACKGROUND, MANIFEST)
-"""The manifest is last, so that `up --watch` never sees one without its files."""
+_ENTRIES = (MEMBERS, FUNCTIONS, SAMPLES, BACKGROUND, GENERATED)
 
 
 @contextmanager
@@ -29,7 +33,7 @@ def draft_folder(folder: Path) -> Iterator[Path]:
     Raises:
         SaveError: The folder has files of these names that `save` has not written, or it cannot be written.
     """
-    foreign = [name for name in _ENTRIES if (folder / name).exists()]
+    foreign = [name for name in (*_ENTRIES, MANIFEST) if (folder / name).exists()]
     if foreign and not _is_from_save(folder):
         raise SaveError(f"{folder / foreign[0]} exists, and is not from `save`; choose another folder")
     created = [path for path in (folder, *folder.parents) if not path.exists()]
@@ -52,8 +56,8 @@ def draft_folder(folder: Path) -> Iterator[Path]:
 
 
 def _is_from_save(folder: Path) -> bool:
-    """An ensemble without functions has only its manifest's heading to show that."""
-    return (folder / FUNCTIONS).exists() or _read_manifest(folder).startswith(_HEADING)
+    has_own_file = (folder / GENERATED).exists() or (folder / FUNCTIONS).exists()
+    return has_own_file or _read_manifest(folder).startswith(_HEADING)
 
 
 def _read_manifest(folder: Path) -> bytes:
@@ -64,7 +68,12 @@ def _read_manifest(folder: Path) -> bytes:
 
 
 def _replace_entries(draft: Path, folder: Path, earlier: Path) -> None:
-    moves = []
+    """Replace the manifest last, and atomically.
+
+    It pins the digest of every file, so a reader such as `up --watch` gets one whole version or an error. Even a killed
+    process leaves a manifest with the user's settings.
+    """
+    moves = _list_wheel_moves(draft / PACKAGES, folder / PACKAGES, earlier)
     has_old_results = f"./{_OLD_RESULTS}".encode() in _read_manifest(folder)
     names = (*_ENTRIES, _OLD_RESULTS) if has_old_results else _ENTRIES
     for name in names:
@@ -72,12 +81,28 @@ def _replace_entries(draft: Path, folder: Path, earlier: Path) -> None:
             moves.append((folder / name, earlier / name))
         if (draft / name).exists():
             moves.append((draft / name, folder / name))
+    if (folder / MANIFEST).exists():
+        shutil.copymode(folder / MANIFEST, draft / MANIFEST)
     done = []
     try:
         for source, destination in moves:
             source.rename(destination)
             done.append((source, destination))
+        (draft / MANIFEST).replace(folder / MANIFEST)
     except BaseException:
         for source, destination in reversed(done):
             destination.rename(source)
         raise
+
+
+def _list_wheel_moves(draft: Path, folder: Path, earlier: Path) -> list[tuple[Path, Path]]:
+    """The folder of the wheels may also hold the user's own files, which stay."""
+    if not folder.exists():
+        return [(draft, folder)] if draft.exists() else []
+    outdated = list(filter(is_saved_wheel, folder.glob("*.whl")))
+    moves = [(path, earlier / path.name) for path in outdated]
+    for path in draft.glob("*.whl"):
+        destination = folder / path.name
+        if destination in outdated or not destination.exists():
+            moves.append((path, destination))
+    return moves

@@ -91,5 +91,9 @@ def _describe_member(
 
 def format_manifest(name: str, spec: Mapping[str, Any]) -> str:
     """Return the manifest as YAML, below its heading."""
-    heading = f"{_HEADING} {_CODE_NOTICE}" if "transforms" in spec else _HEADING
-    return f"{heading}\n" + manifest.format_manifest(name, spec)
+    return format_heading(spec) + manifest.format_manifest(name, spec)
+
+
+def format_heading(spec: Mapping[str, Any]) -> str:
+    """Return the first line of the manifest."""
+    return f"{_HEADING} {_CODE_NOTICE}\n" if "transforms" in spec else f"{_HEADING}\n"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,7 @@ from typing import Any
 import numpy as np
 from pydantic import ValidationError
 
+from ensemble_operator.api.document import documents
 from ensemble_runtime.compare.requests import ClockUse
 from ensemble_runtime.compare.samples import Samples, write_samples
 from ensemble_runtime.config import Serving
@@ -25,13 +28,16 @@ from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes
 from ensemblectl.saving.background import write_background
+from ensemblectl.saving.capture.findings import Captures, collect_captures
+from ensemblectl.saving.capture.outside import record_opened_files
 from ensemblectl.saving.cases import StoredCases, list_cases
-from ensemblectl.saving.check import ServerCheck, describe_faulty_steps
+from ensemblectl.saving.check import ServerCheck, VerificationError, describe_faulty_steps
 from ensemblectl.saving.clock import find_clock_use, have_expired
 from ensemblectl.saving.definition import read_definition, to_object_name
+from ensemblectl.saving.dependencies.packages import provide_packages
 from ensemblectl.saving.direct.rewrite import drop_transform
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES, draft_folder
+from ensemblectl.saving.folder import FUNCTIONS, GENERATED, MANIFEST, MEMBERS, SAMPLES, draft_folder
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
 from ensemblectl.saving.null_words import add_literal_values
@@ -46,6 +52,10 @@ from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
 from ensemblectl.saving.sample import Sample, read_sample
 from ensemblectl.saving.samples import build_samples, list_unchecked_steps
+from ensemblectl.saving.settings.argument import check_settings, read_argument
+from ensemblectl.saving.settings.earlier import read_earlier
+from ensemblectl.saving.settings.edits import Tree
+from ensemblectl.saving.settings.merge import merge_settings
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
 from ensemblectl.saving.writers.stored import StoredMember
@@ -74,13 +84,15 @@ def save(
     batched: bool = False,
     verify: bool = True,
     explain: bool = False,
+    manifest: Mapping[str, Any] | None = None,
 ) -> SaveReport:
     """Write models and the functions around them into a folder, whose ``ensemble.yaml`` can be served without an edit.
 
     It prints its progress and its report on standard error.
 
     Args:
-        folder: The destination, whose name is the ensemble's. The files of an earlier `save` in it are replaced.
+        folder: The destination, whose name is the ensemble's. The files of an earlier `save` in it are replaced,
+            but your settings and comments in its manifest stay.
         members: By name, a model, or a model with its preprocessing function. That function takes a record, and returns
             the model's input with any number of rows.
         combine: Takes each member's output for those rows by name, and the record. It returns an array, or a mapping
@@ -92,6 +104,8 @@ def save(
         batched: Whether the functions take a DataFrame, and return one row for each of its rows.
         verify: Whether to serve the folder from a new process, and compare its results with those of plain Python.
         explain: Whether to enable explanations, and store 100 records of `data` as their background.
+        manifest: Settings to merge into the manifest, under ``metadata`` and ``spec``. Members and tensors are matched
+            by their names, and None removes a setting.
 
     Raises:
         EnsembleError: The ensemble cannot be served as it is, or the served results differ. The folder is unchanged.
@@ -101,13 +115,21 @@ def save(
             "`rule` and `weights` replace `combine`; pass only one kind, or weight the outputs in `combine`"
         )
     destination = Path(folder).expanduser()
+    settings = read_argument(manifest)
     progress = _Progress()
     sample, record = read_sample(data, _MAX_BATCHED_RECORDS)
     plain = PlainEnsemble(read_definition(members, combine, record, is_batched=batched))
     weighting = None if combine is not None else read_weighting(rule, weights, list(members))
 
-    with draft_folder(destination) as draft, tempfile.TemporaryDirectory() as scratch, HOSTS.keep_alive():
-        runs = _run_sample(plain, data, sample, record, progress)
+    with (
+        draft_folder(destination) as draft,
+        tempfile.TemporaryDirectory() as scratch,
+        HOSTS.keep_alive(),
+        collect_captures() as captures,
+    ):
+        check_settings(settings, read_earlier(destination).tree, [model.member for model in plain.definition.models])
+        with record_opened_files(captures.paths):
+            runs = _run_sample(plain, data, sample, record, progress)
         warnings: list[str] = []
         check_repeatable(plain, runs)
         own_outputs = run_own_models(plain, runs, progress.show, warnings)
@@ -137,8 +159,16 @@ def save(
         drift = measure_drift(plain, signature, setup, own_outputs, warnings)
         check = ServerCheck(None)
         if verify:
+            # A setting that does not fit the tensors should not wait for the server.
+            merge_settings(_read_generated(draft), read_earlier(destination), settings, str(destination.resolve()))
             progress.show("serving the folder from a new process", is_slow=True)
-            check = _verify(writer, spec, cases, runs, warnings)
+            with _naming_files(captures, sample):
+                check = _verify(writer, spec, cases, runs, warnings)
+            progress.show("finding the packages that the code needs")
+        generated = _read_generated(draft)
+        warnings += provide_packages(draft, generated["spec"], captures, runs_trials=verify)
+        warnings += [*captures.list_warnings(), *captures.describe_files(sample.records)]
+        warnings += _write_settings(generated, settings, draft, destination)
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
     difference = None if check.largest_difference is None else check.largest_difference + drift
@@ -214,6 +244,29 @@ def _verify(
         raise describe_faulty_steps(check.dated_steps)
     warnings += map(describe_flips, check.flips)
     return check
+
+
+@contextmanager
+def _naming_files(captures: Captures, sample: Sample) -> Iterator[None]:
+    """Add the files that the code uses to a failed verification, whose server does not find relative paths."""
+    try:
+        yield
+    except VerificationError as error:
+        error.args = ("; ".join([str(error), *captures.describe_files(sample.records)]),)
+        raise
+
+
+def _read_generated(draft: Path) -> Any:
+    """Return the draft's manifest as plain values, with the remedies of the verification."""
+    return next(documents((draft / MANIFEST).read_text("utf-8"))).value
+
+
+def _write_settings(generated: dict[str, Any], settings: Tree, draft: Path, destination: Path) -> list[str]:
+    """Write the final manifest, and return the warnings. The user may have edited the earlier one meanwhile."""
+    merged = merge_settings(generated, read_earlier(destination), settings, str(destination.resolve()))
+    (draft / GENERATED).write_text(json.dumps(generated), "utf-8")
+    (draft / MANIFEST).write_text(merged.text, "utf-8")
+    return merged.warnings
 
 
 @dataclass(frozen=True)
