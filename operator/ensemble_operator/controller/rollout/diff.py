@@ -176,7 +176,8 @@ def compute_changes(
 
 def _earliest(*seconds: float | None) -> float | None:
     """Return the shortest of the delays that have not ended, or None."""
-    return min((left for left in seconds if left and left > 0), default=None)
+    delays = (delay for delay in seconds if delay is not None)
+    return min((delay for delay in delays if delay > 0), default=None)
 
 
 def _compute_object_changes(
@@ -358,7 +359,10 @@ def _keep_serving(
         repairs.append(build_service(owner, _copy_ports(ensemble.spec.serving, oldest), ensemble.spec.service))
     if not (changes.apply or changes.delete):
         repairs.append(build_disruption_budget(owner, len({pod.replica for pod in live}), len(live)))
-    damaged = [with_digest(body) for body in repairs if body is not None and _is_damaged(_get_key(body), existing)]
+    damaged = []
+    for body in repairs:
+        if body is not None and _is_damaged(_get_key(body), existing):
+            damaged.append(with_digest(body))
     traffic = keep_an_endpoint(existing.pods)
     return replace(changes, apply=(*changes.apply, *damaged), traffic=traffic, steps=_count_only(running))
 
@@ -367,16 +371,23 @@ def _add_gpu_conflicts(
     running: list[RunningPod], plans: Mapping[int, Plan], existing: ObservedObjects
 ) -> list[RunningPod]:
     """Make pods hold the devices that they block: a whole GPU excludes its shares, and a share its whole GPU."""
-    wanted = [device for plan in plans.values() for device in plan.devices if device.driver or device.slots]
-    planned = {(device.node, device.name) for device in wanted}
-    found = []
+    shareable = []
+    for plan in plans.values():
+        for device in plan.devices:
+            if device.driver or device.slots:
+                shareable.append(device)
+    planned = {(device.node, device.name) for device in shareable}
+
+    pods = []
     for pod in running:
         blocked = set()
-        if wanted and pod.devices - planned:
+        if shareable and pod.devices - planned:
             tenants = {device.gpu_slot: device.tenant for device in existing.pods[pod.name].devices}
-            blocked = {(d.node, d.name) for d in wanted if tenants.get(d.gpu_slot, d.tenant) != d.tenant}
-        found.append(replace(pod, devices=pod.devices | blocked) if blocked else pod)
-    return found
+            for device in shareable:
+                if device.gpu_slot in tenants and tenants[device.gpu_slot] != device.tenant:
+                    blocked.add((device.node, device.name))
+        pods.append(replace(pod, devices=pod.devices | blocked) if blocked else pod)
+    return pods
 
 
 def release_held_budget(owner: Owner, existing: ObservedObjects) -> Changes:
@@ -427,13 +438,20 @@ def _find_pod_to_replace(
 
     That requires that all pods of its replica run on available nodes, and that no other pod serves in its place.
     """
-    late = next((pod for pod in running if pod.name == progress.late_pod and not pod.ended), None)
-    if late is None:
+    late = next((pod for pod in running if pod.name == progress.late_pod), None)
+    if late is None or late.ended:
         return None
-    own = [pod for pod in running if pod.replica == late.replica and not pod.deleting]
-    if any(pod.lost or (pod.head and pod.ready) or existing.pods[pod.name].phase != "Running" for pod in own):
-        return None
-    return next((pod for pod in own if not pod.head and not pod.ready), late)  # a head is unready while a shard is
+
+    unready_shards = []
+    for pod in running:
+        if pod.replica != late.replica or pod.deleting:
+            continue
+        is_serving = pod.head and pod.ready
+        if pod.lost or is_serving or existing.pods[pod.name].phase != "Running":
+            return None
+        if not pod.head and not pod.ready:
+            unready_shards.append(pod)
+    return unready_shards[0] if unready_shards else late  # a head is unready while a shard is
 
 
 def _find_evacuated_pods(
@@ -445,22 +463,29 @@ def _find_evacuated_pods(
     now: datetime,
 ) -> tuple[frozenset[str], float | None]:
     """Return the serving pods of replicas on draining nodes whose replacement is starting, and the time it has left."""
-    draining = {pod.replica for pod in running if pod.draining and pod.is_available}
+    available = [pod for pod in running if pod.is_available]
+    draining = {pod.replica for pod in available if pod.draining}
     evacuated: set[str] = set()
     seconds: list[float] = []
-    for pod_set in (one for one in wanted if one.replica in draining):
-        own = {pod.name for pod in running if pod.replica == pod_set.replica and pod.is_available}
+    for pod_set in wanted:
+        if pod_set.replica not in draining:
+            continue
+        serving = {pod.name for pod in available if pod.replica == pod_set.replica}
+        if serving.issubset(pod_set.pods):
+            continue  # no replacement is planned
         started = [existing.pods[name].created for name in pod_set.pods if name in existing.pods]
         age = max(((now - datetime.fromisoformat(created)).total_seconds() for created in started), default=0.0)
-        if own - {*pod_set.pods} and (started or pod_set.pods[0] in step.create) and age < timeout:
-            evacuated |= own
+        is_starting = bool(started) or pod_set.pods[0] in step.create
+        if is_starting and age < timeout:
+            evacuated |= serving
             seconds.append(timeout - age)
     return frozenset(evacuated), min(seconds, default=None)
 
 
 def _find_served_ports(serving: Serving, decision: Decision, step: RolloutStep, existing: ObservedObjects) -> Serving:
     """Return the settings for the Service's ports: those of the old pods, for as long as it selects any."""
-    for _, pod in sorted(existing.pods.items(), key=lambda item: (item[1].created, item[0])):
+    for name in sorted(existing.pods, key=lambda name: (existing.pods[name].created, name)):
+        pod = existing.pods[name]
         is_selected = step.mixed or pod.revision == step.serving
         if pod.is_head and pod.ready and pod.revision != decision.rollout.pod_revision and is_selected:
             return _copy_ports(serving, pod)
@@ -547,7 +572,8 @@ def with_digest(body: Object) -> Object:
 
 def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
     """Return a step that changes nothing and only counts ready replicas."""
-    ready = [pod for pod in running if pod.head and pod.is_available]
+    heads = (pod for pod in running if pod.head)
+    ready = [head for head in heads if head.is_available]
     return RolloutStep(serving=ready[0].revision if ready else None, ready_replicas=len({pod.replica for pod in ready}))
 
 
@@ -611,13 +637,21 @@ def _find_unused_objects(
     """Yield the unused objects. A suspended ensemble keeps its Service, and with it its address."""
     hashes = {pod.labels.get(labels.CONFIG, "") for pod in existing.pods.values()}
     configs = {make_config_map_name(name, hash_) for hash_ in hashes if hash_}
-    for (resource, child), record in sorted(existing.children.items(), key=lambda item: (item[0][0].kind, item[0][1])):
-        if record.deleting or (resource.kind, child) in needed:
+    for resource, child in sorted(existing.children, key=_get_kind_and_name):
+        if existing.children[resource, child].deleting or (resource.kind, child) in needed:
             continue
-        if (
-            (resource is CONFIG_MAPS and child not in configs)
-            or (resource is TEMPLATES and child not in existing.pods)
-            or (resource is SERVICES and not keep_service)
-            or resource in (BUDGETS, POLICIES)
-        ):
+        if resource is CONFIG_MAPS:
+            is_unused = child not in configs
+        elif resource is TEMPLATES:
+            is_unused = child not in existing.pods
+        elif resource is SERVICES:
+            is_unused = not keep_service
+        else:
+            is_unused = resource in (BUDGETS, POLICIES)
+        if is_unused:
             yield resource, child
+
+
+def _get_kind_and_name(key: ChildKey) -> tuple[str, str]:
+    resource, name = key
+    return resource.kind, name

@@ -47,18 +47,23 @@ def find_last_good(
     spec_revisions: Iterable[SpecRevisionRecord], excluded: SpecRevision | None = None
 ) -> SpecRevisionRecord | None:
     """Return the latest spec revision that has served, apart from `excluded`."""
-    served = [e for e in spec_revisions if e.served and e.spec_revision != excluded]
-    return max(served, key=lambda e: (e.ordinal, e.spec_revision), default=None)
+    served = (record for record in spec_revisions if record.served)
+    eligible = (record for record in served if record.spec_revision != excluded)
+    return max(eligible, key=lambda record: (record.ordinal, record.spec_revision), default=None)
 
 
 def find_valid_record(
     spec_revisions: Sequence[SpecRevisionRecord], spec_revision: SpecRevision, spec: EnsembleSpec
 ) -> SpecRevisionRecord | None:
     """Return the record of a spec revision, unless it is from an earlier attempt or another one has served since."""
-    found = next((e for e in spec_revisions if e.spec_revision == spec_revision), None)
-    if found is None or any(e.served and e.ordinal > found.ordinal for e in spec_revisions):
+    record = next((stored for stored in spec_revisions if stored.spec_revision == spec_revision), None)
+    if record is None:
         return None
-    return found if found.failure is None or found.failure.applies_to(spec) else None
+    is_superseded = any(other.served and other.ordinal > record.ordinal for other in spec_revisions)
+    if is_superseded:
+        return None
+    is_earlier_attempt = record.failure is not None and not record.failure.applies_to(spec)
+    return None if is_earlier_attempt else record
 
 
 def find_failed_record(

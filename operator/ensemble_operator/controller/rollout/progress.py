@@ -147,15 +147,16 @@ def check_progress(
     """
     wanted = tuple(wanted)
     names = [name for pod_set in wanted for name in pod_set.pods]
-    found = {name: pods[name] for name in names if name in pods and not pods[name].deleting}
-    ready = [pod for pod in found.values() if pod.ready]
+    existing = (name for name in names if name in pods)
+    live = {name: pods[name] for name in existing if not pods[name].deleting}
+    ready = [pod for pod in live.values() if pod.ready]
     if not names or len(ready) == len(names):
         return Progress(complete=bool(names))
     start = _parse_time(began, now)
     last = max([start, *(_parse_time(pod.ready_since, start) for pod in ready)])
     ages = {}
     for pod_set in wanted:
-        for name, since in _unready_pods(pod_set, found, last):
+        for name, since in _unready_pods(pod_set, live, last):
             ages[name] = (now - since).total_seconds()
     return _check_ages(ages, pods, timeout) if ages else Progress()
 

@@ -81,9 +81,10 @@ class RuntimeSelector:
             return None
         recorded = self.good.runtime
         pods = [pod for pod in self.pods if pod.revision == self.good.pod_revision]
-        # After a downgrade, an earlier operator may have replaced the pods without updating the record.
-        is_replaced = recorded is not None and not any(has_runtime(pod, recorded) for pod in pods)
-        needs_adoption = recorded is None or (is_replaced and any(pod.ready for pod in pods))
+        needs_adoption = recorded is None
+        if recorded is not None and not any(has_runtime(pod, recorded) for pod in pods):
+            # After a downgrade, an earlier operator may have replaced the pods without updating the record.
+            needs_adoption = any(pod.ready for pod in pods)
         if not needs_adoption or self._good_spec is None:
             return recorded
         if pods or self._good_spec.placement.image is not None:
@@ -96,7 +97,11 @@ class RuntimeSelector:
         pod_revision = self.rollout.pod_revision
         if self.good is not None and self.served is not None and self.good.pod_revision == pod_revision:
             return self.served
-        pods = [pod for pod in self.pods if pod.revision == pod_revision and (pod.ready or not pod.deleting)]
+        pods = []
+        for pod in self.pods:
+            has_stopped = pod.deleting and not pod.ready
+            if pod.revision == pod_revision and not has_stopped:
+                pods.append(pod)
         if pods:
             return self._adopt(self.spec, pods)
         if self.rollout.effective_spec is not None and self.served is not None:
@@ -141,8 +146,12 @@ class RuntimeSelector:
         if pinned == before.placement.image and not is_retrained and not self._is_restarted(spec, before):
             return served
         # An image that has served before still has the release that it had then.
-        known = (served, *(stored.runtime for stored in self.history if stored.served and stored.runtime))
-        return next((runtime for runtime in known if runtime.images == latest.images), latest)
+        if served.images == latest.images:
+            return served
+        for stored in self.history:
+            if stored.served and stored.runtime and stored.runtime.images == latest.images:
+                return stored.runtime
+        return latest
 
     def _is_restarted(self, spec: EnsembleSpec, before: EnsembleSpec) -> bool:
         """Return whether the spec has a new restart. One that has failed must not make later edits fail too."""
@@ -178,7 +187,10 @@ def _is_from_first_release(pod: ManagedPod) -> bool:
 
 
 def _collect_training_versions(spec: EnsembleSpec) -> set[str]:
-    return {pin for source in list_sources(spec) for pin in source.trained_with or ()}
+    pins: set[str] = set()
+    for source in list_sources(spec):
+        pins.update(source.trained_with or ())
+    return pins
 
 
 def _complete_variants(running: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, str]:

@@ -167,8 +167,9 @@ class _StepBuilder:
         self._holders: dict[Slot, set[int]] = defaultdict(set)
         for pod in self._pods:
             self._by_replica[pod.replica].append(pod)
-            for slot in pod.devices if not pod.ended and not pod.deleting else ():
-                self._holders[slot].add(pod.replica)
+            if not pod.ended and not pod.deleting:
+                for slot in pod.devices:
+                    self._holders[slot].add(pod.replica)
         self._replicas = {pod_set.replica for pod_set in wanted}
         self._available = {replica for replica in self._replicas | stranded if _is_serving(self._by_replica[replica])}
         self._create: list[str] = []
@@ -184,7 +185,9 @@ class _StepBuilder:
         """The number of replicas whose replacement is starting beside their serving pods."""
 
     def build(self, taken: frozenset[Slot]) -> RolloutStep:
-        self._remove((pod for pod in self._pods if pod.ended and not pod.deleting), "it has terminated")
+        for pod in self._pods:
+            if pod.ended and not pod.deleting:
+                self._remove([pod], "it has terminated")
         for pod_set in self._wanted:
             self._advance_replica(pod_set)
         self._start_surges()
@@ -205,7 +208,8 @@ class _StepBuilder:
     def _advance_replica(self, pod_set: DesiredPodSet) -> None:
         """Create a replica's pods if that needs no budget, and otherwise record what the replica waits for."""
         pods = self._by_replica[pod_set.replica]
-        others = [pod for pod in pods if not pod.ended and not _is_in_set(pod, pod_set)]
+        running = (pod for pod in pods if not pod.ended)
+        others = [pod for pod in running if not _is_in_set(pod, pod_set)]
         old = [pod for pod in others if not pod.deleting]
 
         # 1. Once the desired pods are ready, the old ones only have to go.
@@ -291,14 +295,19 @@ class _StepBuilder:
             return False
         if len(self._list_revisions(replicas)) < 2:
             return False
-        selected = {pod.replica for pod in self._pods if pod.revision == serving and _is_serving([pod])}
+        selected_pods = (pod for pod in self._pods if pod.revision == serving)
+        selected_replicas = {pod.replica for pod in selected_pods if _is_serving([pod])}
+        has_unselected_replica = not self._available <= selected_replicas
         is_gradual = self._must_stop or self._blocked or self._max_surge < len(self._wanted)
-        return bool(self._limits.mix_revisions or is_gradual or not selected >= self._available)
+        return bool(self._limits.mix_revisions or is_gradual or has_unselected_replica)
 
     def _list_revisions(self, replicas: set[int]) -> set[PodRevision]:
         """Return the desired revision, and those of these replicas' pods."""
-        live = (pod for pod in self._pods if pod.replica in replicas and not pod.deleting and not pod.ended)
-        return {pod.revision for pod in live} | {pod_set.revision for pod_set in self._wanted}
+        revisions = {pod_set.revision for pod_set in self._wanted}
+        for pod in self._pods:
+            if pod.replica in replicas and not pod.deleting and not pod.ended:
+                revisions.add(pod.revision)
+        return revisions
 
     def _remove_superseded(self, selected: PodRevision | None) -> None:
         """Delete replaced pods, but keep those that the Service still selects exclusively."""
@@ -306,8 +315,12 @@ class _StepBuilder:
             return
         unready = (one for one in self._wanted if not _is_set_ready(one, self._by_replica[one.replica]))
         needed = {slot for pod_set in unready for slot in pod_set.devices}
+        selects_old_revision = selected != self._wanted[0].revision
         for pod in self._superseded:
-            if not (pod.ready and pod.revision == selected != self._wanted[0].revision and not pod.devices & needed):
+            has_traffic = selects_old_revision and pod.ready and pod.revision == selected
+            # Otherwise it would wait for the Service to switch, and the switch for a replica that needs its devices.
+            is_blocking = bool(pod.devices & needed)
+            if is_blocking or not has_traffic:
                 self._remove([pod], "its replacement is ready")
 
     def _stop_in_place(self) -> str | None:
@@ -337,14 +350,17 @@ class _StepBuilder:
     def _is_surging(self) -> bool:
         """Return whether a replacement is starting beside its old pods, or devices for one are being freed."""
         claimed = {slot for pod_set in self._wanted for slot in pod_set.devices}
-        leaving = [*(removal.pod for removal in self._delete), *(pod for pod in self._pods if pod.deleting)]
+        leaving = [removal.pod for removal in self._delete]
+        leaving += [pod for pod in self._pods if pod.deleting]
         frees_devices = any(pod.devices - claimed and not pod.stuck and not pod.lost for pod in leaving)
         return self._max_surge > 0 and (self._surging > 0 or frees_devices)
 
     def _stop_old_pods(self, limit: int, budget: int) -> None:
         """Delete the pods that must stop first, but those of no more than `budget` serving replicas."""
         for old in self._must_stop:
-            is_exempt = self._strategy is Strategy.RECREATE or (limit == 0 and any(pod.unhealthy for pod in old))
+            # With a limit of 0, waiting would never give an unhealthy replica the budget to leave.
+            needs_repair = limit == 0 and any(pod.unhealthy for pod in old)
+            is_exempt = self._strategy is Strategy.RECREATE or needs_repair
             if is_exempt or not _is_serving(old) or budget > 0:
                 self._remove(old, IN_PLACE)
                 budget -= _is_serving(old)
@@ -368,7 +384,11 @@ def _has_failed(pods: Sequence[RunningPod]) -> bool:
 
 
 def _is_set_ready(pod_set: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:
-    return set(pod_set.pods) <= {pod.name for pod in pods if pod.is_available and _is_in_set(pod, pod_set)}
+    missing = set(pod_set.pods)
+    for pod in pods:
+        if pod.is_available and _is_in_set(pod, pod_set):
+            missing.discard(pod.name)
+    return not missing
 
 
 def _is_in_set(pod: RunningPod, pod_set: DesiredPodSet) -> bool:
@@ -380,13 +400,14 @@ def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod
 
     Terminating pods count only if no others are ready, as in a Service's endpoints.
     """
-    heads = [pod for pod in pods if pod.head and pod.ready]
-    ready: dict[PodRevision, set[int]] = defaultdict(set)
-    for pod in [pod for pod in heads if not pod.deleting] or heads:
-        ready[pod.revision].add(pod.replica)
-    newest = wanted[0].revision if wanted else None
-    known = {*ready, *([newest] if newest is not None else [])}
-    return max(known, key=lambda r: (len(ready.get(r, ())), r == newest, r), default=None)
+    heads = (pod for pod in pods if pod.head)
+    ready_heads = [head for head in heads if head.ready]
+    live_heads = [head for head in ready_heads if not head.deleting]
+    replicas: dict[PodRevision, set[int]] = defaultdict(set)
+    for head in live_heads or ready_heads:
+        replicas[head.revision].add(head.replica)
+    desired = wanted[0].revision if wanted else None
+    return max(replicas, key=lambda revision: (len(replicas[revision]), revision == desired, revision), default=desired)
 
 
 class DeletionBudget:

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Container, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from ensemble_operator.api.ensemble import EnsembleMetadata, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.objective import Goal
@@ -62,6 +62,16 @@ _MAX_CACHED_SPECS = 8
 _MAX_CACHED_PLACEMENTS = 256
 """The number of placements per ensemble whose host memory is cached."""
 
+_Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class _Cached(Generic[_Result]):
+    """A result, and the inputs from which it was computed."""
+
+    inputs: object
+    result: _Result
+
 
 class CachingSolver:
     """Memoizes the planner, so that problems which differ only in names are solved once.
@@ -74,7 +84,7 @@ class CachingSolver:
         self.deadline = 0.0
         """The planning deadline on the monotonic clock."""
         self._canonical: dict[Hashable, Plan | EnsembleError] = {}
-        self._named: dict[Hashable, tuple[Problem, Plan]] = {}
+        self._named: dict[Hashable, _Cached[Plan]] = {}
 
     def __call__(self, problem: Problem) -> Plan:
         """Return the plan for a problem.
@@ -83,9 +93,9 @@ class CachingSolver:
             EnsembleError: The problem is infeasible. This result is cached too.
         """
         exact = _exact_key(problem)
-        if (known := self._named.pop(exact, None)) is not None:
-            self._named[exact] = known
-            return known[1]
+        if (cached := self._named.pop(exact, None)) is not None:
+            self._named[exact] = cached  # moves it to the end, so that the least recently used plan is evicted
+            return cached.result
         found = self._solve_canonical(problem)
         places = {_device_name(i): device.name for i, device in enumerate(problem.devices)}
         members = {_member_name(i): member.name for i, member in enumerate(problem.members)}
@@ -104,7 +114,7 @@ class CachingSolver:
             bottleneck=places[found.bottleneck],
             bottleneck_member=members[found.bottleneck_member],
         )
-        self._named[exact] = (problem, plan)
+        self._named[exact] = _Cached(problem, plan)
         while len(self._named) > _MAX_CACHED_PLANS:
             del self._named[next(iter(self._named))]
         return plan
@@ -148,34 +158,40 @@ def _canonicalize(problem: Problem) -> Problem:
     )
     names = {m.name: _member_name(i) for i, m in enumerate(problem.members)}
     places = {(d.node, d.name): (p.node, p.name) for d, p in zip(problem.devices, devices, strict=True)}
+
+    interference = {}
+    for (device_type, member, other), factor in problem.interference.items():
+        if member in names and other in names:
+            interference[device_type, names[member], names[other]] = factor
+    running = {}
+    for (node, device, member), batch_size in problem.running.items():
+        if (node, device) in places and member in names:
+            running[*places[node, device], names[member]] = batch_size
     return replace(
         problem,
         devices=devices,
         members=tuple(replace(m, name=names[m.name]) for m in problem.members),
         folds=tuple(Fold(tuple(names[name] for name in fold.members), fold.profiles) for fold in problem.folds),
-        interference={
-            (kind, names[a], names[b]): factor
-            for (kind, a, b), factor in problem.interference.items()
-            if a in names and b in names
-        },
-        running={
-            (*places[node, device], names[member]): batch
-            for (node, device, member), batch in problem.running.items()
-            if (node, device) in places and member in names
-        },
+        interference=interference,
+        running=running,
     )
 
 
 def _canonical_key(problem: Problem) -> Hashable:
     """Return a cache key with every input that the planner uses."""
+    devices = tuple((d.node, d.kind, d.type, d.memory_bytes, d.price) for d in problem.devices)
+    members = tuple(
+        (tuple(sorted(m.profiles.items())), tuple(sorted(m.pairs.items())), m.load) for m in problem.members
+    )
+    folds = tuple((fold.members, tuple(sorted(fold.profiles.items()))) for fold in problem.folds)
     return (
-        tuple((d.node, d.kind, d.type, d.memory_bytes, d.price) for d in problem.devices),
-        tuple((tuple(sorted(m.profiles.items())), tuple(sorted(m.pairs.items())), m.load) for m in problem.members),
+        devices,
+        members,
         problem.objective,
         tuple(sorted(problem.interference.items())),
         tuple(sorted(problem.running.items())),
         problem.open_stages,
-        tuple((fold.members, tuple(sorted(fold.profiles.items()))) for fold in problem.folds),
+        folds,
         problem.combiner_rate,
         problem.fixed,
         problem.transform,
@@ -231,24 +247,26 @@ class EnsembleMemory:
     """The nodes on which it last served."""
     preemptor: str | None = None
     """The ensemble that preempted it, or an empty string. None until it is recovered from the status."""
-    hashes: tuple[object, tuple[VersionId, SpecRevision]] | None = None
+    hashes: _Cached[tuple[VersionId, SpecRevision]] | None = None
     """The inputs and the result of `get_hashes`."""
     restored: dict[str, EnsembleSpec | InvalidSpec] = field(default_factory=dict)
     """The results of `parse_restored`."""
-    problems: dict[bool, tuple[object, Problem]] = field(default_factory=dict)
+    problems: dict[bool, _Cached[Problem]] = field(default_factory=dict)
     """The inputs and the result of `get_problem`, by whether it is for a fallback."""
     host_memory: dict[Hashable, dict[str, int]] = field(default_factory=dict)
     """The results of `get_host_memory` for those problems."""
 
     def get_replica_indices(self, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
         """Return the indices of the desired replicas."""
-        known = self.replica_indices
-        if known and is_served_by_others(known, pods):
-            known = None
-        if known is None or len(known) != replicas:
-            known = known if known is not None else frozenset(pod.replica for pod in pods if pod.serving)
-            known = self.replica_indices = choose_replica_indices(replicas, known, pods)
-        return known
+        indices = self.replica_indices
+        if indices and is_served_by_others(indices, pods):
+            indices = None
+        if indices is None:
+            indices = frozenset(pod.replica for pod in pods if pod.serving)
+        elif len(indices) == replicas:
+            return indices
+        self.replica_indices = choose_replica_indices(replicas, indices, pods)
+        return self.replica_indices
 
     def store_grant(self, spec_revision: SpecRevision, grant: Grant) -> None:
         """Store a grant for the next cycle, reusing unchanged replicas."""
@@ -278,8 +296,11 @@ class EnsembleMemory:
         if (known := self.gpu_members) is None:
             latest = max(history, key=lambda e: (e.ordinal, e.spec_revision), default=None)
             known = dict(latest.accelerated) if latest is not None else {}
-        now = {index: members for index, replica in replicas.items() if (members := _gpu_members(replica))}
-        self.gpu_members = {index: known[index] for index in known.keys() - replicas.keys()} | now
+        # A replica without devices keeps its entry.
+        self.gpu_members = {index: known[index] for index in known.keys() - replicas.keys()}
+        for index, replica in replicas.items():
+            if members := _gpu_members(replica):
+                self.gpu_members[index] = members
         return self.gpu_members
 
     def update_without_image(self, held: Mapping[int, Replica], pods: Collection[AdoptedPod]) -> frozenset[int]:
@@ -293,7 +314,7 @@ class EnsembleMemory:
 
     def update_warm_nodes(self, pods: Iterable[AdoptedPod], history: Iterable[SpecRevisionRecord]) -> frozenset[str]:
         """Update `warm_nodes` from the ready pods, and return it. After a restart at zero, the `history` has them."""
-        ready = [pod for pod in pods if pod.serving and pod.ready]
+        ready = [pod for pod in pods if pod.is_available]
         nodes = frozenset(device.node for pod in ready for device in pod.devices)
         if nodes:
             self.warm_nodes = nodes
@@ -306,8 +327,12 @@ class EnsembleMemory:
 
         Pods do not record it, so after a restart it is read from the status. It does not influence planning.
         """
-        known = json.loads(record.status).get("preemptedBy", "") if self.preemptor is None else self.preemptor
-        self.preemptor = grant.preempted_by or (known if grant.waiting is not None and known in present else "")
+        if self.preemptor is None:
+            self.preemptor = json.loads(record.status).get("preemptedBy", "")
+        if grant.preempted_by:
+            self.preemptor = grant.preempted_by
+        elif grant.waiting is None or self.preemptor not in present:
+            self.preemptor = ""
         return self.preemptor or None
 
     def release(self) -> None:
@@ -334,10 +359,10 @@ class SchedulerCache:
         self.static_inventory: StaticInventory | None = None
         """The last valid static inventory."""
         self._parsed = EnsembleParser()
-        self._adopted: dict[str, tuple[ManagedPod, AdoptedPod | None]] = {}
+        self._adopted: dict[str, _Cached[AdoptedPod | None]] = {}
         self._injected: dict[str, tuple[int, int]] = {}
         """Injected resource requests by namespace."""
-        self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
+        self._tables: dict[str, _Cached[dict[RowSize, ProfileTables]]] = {}
 
     def parse_spec(self, record: EnsembleRecord) -> EnsembleSpec | InvalidSpec:
         """Return the ensemble's spec, or its validation error."""
@@ -356,21 +381,22 @@ class SchedulerCache:
 
     def adopt(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
         """Return the state in a managed pod's annotations, or None if they are malformed."""
-        known = self._adopted.get(uid)
-        if known is None or known[0] is not pod:
-            known = self._adopted[uid] = (pod, adopt_pod(pod))
-        return known[1]
+        cached = self._adopted.get(uid)
+        if cached is None or cached.inputs is not pod:
+            cached = self._adopted[uid] = _Cached(pod, adopt_pod(pod))
+        return cached.result
 
     def get_profiles(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> ProfileTables:
         """Return the namespace's profiles that apply to this row size."""
-        known = self._tables.get(namespace)
-        if known is None or known[0] != records:
-            known = self._tables[namespace] = (records, {})
-        if rows not in known[1]:
+        cached = self._tables.get(namespace)
+        if cached is None or cached.inputs != records:
+            cached = self._tables[namespace] = _Cached(records, {})
+        tables = cached.result
+        if rows not in tables:
             documents = select_profiles((record.document for record in records), rows)
             table = parse_model_profiles(document for document in documents if not _is_outdated(document))
-            known[1][rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
-        return known[1][rows]
+            tables[rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
+        return tables[rows]
 
     def get_problem(
         self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable, *, is_fallback: bool
@@ -379,14 +405,14 @@ class SchedulerCache:
         release = demand.runtime_release
         inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached, release)
         memory = self.ensembles[demand.record.uid]
-        if is_fallback not in memory.problems or memory.problems[is_fallback][0] != inputs:
+        if is_fallback not in memory.problems or memory.problems[is_fallback].inputs != inputs:
             spec = with_stage_ratios(demand.spec, demand.reached)
             problem = build_problem(
                 spec, demand.digests, devices, table, pairs=True, folds=True, runtime_release=release
             )
-            memory.problems[is_fallback] = inputs, problem
+            memory.problems[is_fallback] = _Cached(inputs, problem)
             memory.host_memory.clear()
-        return memory.problems[is_fallback][1]
+        return memory.problems[is_fallback].result
 
     def get_host_memory(self, demand: Demand, placed: ReplicaPlacement) -> Mapping[str, int]:
         """Return the bytes that a placement's GPU pods request, by node."""
@@ -410,9 +436,10 @@ class SchedulerCache:
     ) -> tuple[VersionId, SpecRevision]:
         """Return the version and the spec revision of a spec."""
         memory, inputs = self.ensembles[record.uid], (record.document, tuple(digests.items()))
-        if memory.hashes is None or memory.hashes[0] != inputs:
-            memory.hashes = inputs, (hash_version(spec, digests), hash_spec_revision(spec, digests))
-        return memory.hashes[1]
+        if memory.hashes is None or memory.hashes.inputs != inputs:
+            hashes = (hash_version(spec, digests), hash_spec_revision(spec, digests))
+            memory.hashes = _Cached(inputs, hashes)
+        return memory.hashes.result
 
     def get_injected(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
         """Return the millicores and bytes that admission injects into pods of a namespace.
@@ -482,7 +509,10 @@ class SchedulerCache:
 
 def _gpu_members(replica: Replica) -> frozenset[str]:
     """Return the members of a replica that have a cell on a GPU of an existing node."""
-    gpus = {(d.node, d.name) for d in replica.devices if d.kind is DeviceKind.GPU and not d.awaits}
+    gpus = set()
+    for gpu in replica.devices:
+        if gpu.kind is DeviceKind.GPU and not gpu.awaits:
+            gpus.add((gpu.node, gpu.name))
     return frozenset(member for node, device, member in replica.running if (node, device) in gpus)
 
 

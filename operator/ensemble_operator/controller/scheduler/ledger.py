@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from copy import copy as shallow_copy
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from ensemble_operator.api.cpu_types import make_cpu_type
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -41,6 +42,13 @@ Offer = frozenset[tuple[DeviceClass, int]]
 """A node's free device count per class. Nodes with equal offers are interchangeable."""
 
 
+class GpuShares(NamedTuple):
+    """A whole GPU and the shares that are allocated on it."""
+
+    gpu: Device
+    shares: tuple[Device, ...]
+
+
 def device_class(device: Device) -> DeviceClass:
     """Return the class of a device."""
     is_pinnable = device.uuid is not None
@@ -61,7 +69,10 @@ class Ledger:
 
     def __init__(self, inventory: Inventory, pods: Iterable[PodUsage] = ()) -> None:
         """Start with nothing allocated. The memory of our `pods` counts as free for a plan that replaces them."""
-        self._pods_by_slot = {slot: pod for pod in pods for slot in pod.holds or ()}
+        self._pods_by_slot: dict[Slot, PodUsage] = {}
+        for pod in pods:
+            for slot in pod.holds or ():
+                self._pods_by_slot[slot] = pod
         self.nodes: Mapping[str, Node] = {node.name: node for node in inventory.nodes}
         self._gpus = {node.name: {device.name: device for device in node.devices} for node in inventory.nodes}
         self._kinds = {node.name: _count_by_class(node.devices) for node in inventory.nodes}
@@ -69,7 +80,7 @@ class Ledger:
         self._bytes = {node.name: node.memory_free_bytes - node.memory_deficit_bytes for node in inventory.nodes}
         self._pods = {node.name: node.pods_free for node in inventory.nodes}
         self._cpu_names: dict[str, set[str]] = {node.name: set() for node in inventory.nodes}
-        self.shared_gpus: dict[Slot, tuple[Device, tuple[Device, ...]]] = {}
+        self.shared_gpus: dict[Slot, GpuShares] = {}
         """Each GPU that has shares, with them. It does not count as free."""
         self._offers: dict[Hashable, dict[str, Offer]] = {}
         self._stale: dict[Hashable, set[str]] = {}
@@ -123,8 +134,12 @@ class Ledger:
 
     def is_free(self, device: Device) -> bool:
         """Return whether a GPU is free or, for a CPU device, whether its node exists."""
-        cpu = device.kind is DeviceKind.CPU
-        return device.node in self.nodes and (cpu or device.gpu_slot[1] in self._gpus[device.node])
+        if device.node not in self.nodes:
+            return False
+        if device.kind is DeviceKind.CPU:
+            return True
+        _, gpu_name = device.gpu_slot
+        return gpu_name in self._gpus[device.node]
 
     def take(self, devices: Iterable[Device]) -> None:
         """Allocate free devices."""
@@ -135,7 +150,7 @@ class Ledger:
             elif device.share is not None:
                 gpu, shares = self.shared_gpus.get(device.gpu_slot) or (self._gpus[device.node][device.share.gpu], ())
                 self.take(() if shares else (gpu,))
-                self.shared_gpus[device.gpu_slot] = gpu, (*shares, device)
+                self.shared_gpus[device.gpu_slot] = GpuShares(gpu, (*shares, device))
             else:
                 del self._gpus[device.node][device.name]
                 self._kinds[device.node][device_class(device)] -= 1
@@ -149,8 +164,9 @@ class Ledger:
                 self._cpu_names[device.node].discard(device.name)
             elif device.share is not None:
                 gpu, shares = self.shared_gpus.pop(device.gpu_slot)
-                if others := tuple(other for other in shares if other.name != device.name):
-                    self.shared_gpus[device.gpu_slot] = gpu, others
+                others = tuple(other for other in shares if other.name != device.name)
+                if others:
+                    self.shared_gpus[device.gpu_slot] = GpuShares(gpu, others)
                 else:
                     self.release([gpu])
             else:
@@ -225,13 +241,19 @@ class Ledger:
         if DeviceKind.GPU in constraints.kinds:
             gpus, kinds = self._gpus[node], self._kinds[node]
             if occupants := self.nodes[node].occupants:
-                blocked = {name for one in occupants if not constraints.can_preempt(one) for name in one.devices}
+                blocked: set[str] = set()
+                for occupant in occupants:
+                    if not constraints.can_preempt(occupant):
+                        blocked.update(occupant.devices)
                 kinds = _count_by_class(device for name, device in gpus.items() if name not in blocked)
             unsupported = constraints.explain_unsupported_gpus(self.nodes[node])
             for kind, count in kinds.items():
+                if constraints.pinned and not kind.pinnable:
+                    continue
+                if kind.slots and not constraints.sharing:
+                    continue
                 count = min(count, constraints.gpu_quotas.get(kind.quota_name, count), *limits)
-                allowed = (kind.pinnable or not constraints.pinned) and (constraints.sharing or not kind.slots)
-                if count > 0 and allowed and kind.type not in unsupported:
+                if count > 0 and kind.type not in unsupported:
                     found[kind] = count
         memory = compute_memory_per_core(self.nodes[node]) if DeviceKind.CPU in constraints.kinds else 0
         memory *= constraints.cores_per_device
@@ -260,7 +282,8 @@ class Ledger:
                 and explain_unschedulable(node, constraints) is None
             )
             kinds = self.count_free(name, constraints, millis, size, gpu_millis) if schedulable else None
-            if kinds and (any(kind.kind is DeviceKind.GPU for kind in kinds) or not constraints.requires_gpu(node)):
+            has_gpu = kinds and any(kind.kind is DeviceKind.GPU for kind in kinds)
+            if kinds and (has_gpu or not constraints.requires_gpu(node)):
                 offers[name] = frozenset(kinds.items())
             else:
                 offers.pop(name, None)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 from ensemble_operator.api.cpu_types import is_cpu_type
 from ensemble_operator.api.objective import Goal, Objective
@@ -30,6 +31,7 @@ FitCheck = Callable[[Counter[DeviceClass]], bool]
 """Checks that a choice of devices also has the host cores that it needs."""
 
 _NodeRank = tuple[bool, tuple[int, int], int, bool]
+"""A sort key from `_NodeRanking`; the lowest is best. It is a plain tuple because one is built for every node."""
 
 ZONE = "topology.kubernetes.io/zone"
 _MAX_CANDIDATES = 4
@@ -43,6 +45,21 @@ _ONLY_GPU_NODES = (
 )
 
 _Offers = Mapping[str, Offer]
+
+
+class MemoryShortfall(NamedTuple):
+    """The host memory of a node that has too little for a placement."""
+
+    needed_bytes: int
+    free_bytes: int
+
+
+class _NodeChoice(NamedTuple):
+    """A choice of devices on one node."""
+
+    node: str
+    devices: Counter[DeviceClass]
+    rank: _NodeRank
 
 
 def sample_devices(
@@ -122,9 +139,12 @@ def exclude_device_types(request: DeviceRequest, types: Container[str]) -> Devic
 
 
 def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> DeviceRequest:
-    alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
-    folds = tuple(filter(None, map(fuse_members, alike)))
-    return replace(request, problem=replace(request.problem, members=members, folds=folds))
+    folds = []
+    for fold in request.problem.folds:
+        fused = fuse_members([member for member in members if member.name in fold.members])
+        if fused:
+            folds.append(fused)
+    return replace(request, problem=replace(request.problem, members=members, folds=tuple(folds)))
 
 
 def _with_cpu_profiles(member: PlanMember) -> PlanMember:
@@ -144,7 +164,7 @@ class HostMemoryError(EnsembleError):
 
 def find_memory_shortfall(
     request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement, held: Sequence[Device] = ()
-) -> tuple[int, int] | None:
+) -> MemoryShortfall | None:
     """Return the needed and the free bytes of a node that lacks host memory for a placement, or None.
 
     `held` are the replica's current devices, if the ledger still counts them and their pods as allocated.
@@ -154,14 +174,16 @@ def find_memory_shortfall(
         _, free = ledger.get_free(node, request.preempting_constraints if occupied else request.constraints)
         free += ledger.get_replaced_bytes(node, placed.devices) + compute_booked_bytes(request, node, held)
         if needed > free:
-            return needed, max(0, free)
+            return MemoryShortfall(needed, max(0, free))
     return None
 
 
 def compute_booked_bytes(request: DeviceRequest, node: str, devices: Iterable[Device]) -> int:
     """Return the memory that the ledger books on a node for a replica's devices and its pod's fixed overhead."""
     here = [device for device in devices if device.node == node]
-    return request.host.pod_bytes + sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) if here else 0
+    if not here:
+        return 0
+    return request.host.pod_bytes + sum(device.memory_bytes for device in here if device.kind is DeviceKind.CPU)
 
 
 def fit_host_memory(
@@ -195,13 +217,14 @@ def fit_host_memory(
 def _without_largest_batch(request: DeviceRequest, placed: ReplicaPlacement) -> DeviceRequest | None:
     """Return the request without the largest batch size in use that has a smaller alternative, or None."""
     members = {member.name: member for member in request.members}
-    reducible = (
-        size
-        for device, name, size in placed.plan.cells
-        if (profile := members[name].profiles.get(device.type)) and profile.points[0].batch_size < size
-    )
-    if (limit := max(reducible, default=None)) is None:
+    reducible = []
+    for device, name, batch_size in placed.plan.cells:
+        profile = members[name].profiles.get(device.type)
+        if profile and profile.points[0].batch_size < batch_size:
+            reducible.append(batch_size)
+    if not reducible:
         return None
+    limit = max(reducible)
 
     def reduce(profile: Profile) -> Profile:
         points = tuple(point for point in profile.points if point.batch_size < limit)
@@ -239,22 +262,22 @@ def _place_on_offers(
     scores = _score_preferences(request.constraints, ledger, offers)
     current_nodes = frozenset(node for node, _, _ in running)
     ranking = _NodeRanking(current_nodes, siblings, zones, in_zone, scores, request.warm_nodes)
-    found, errors = [], list[EnsembleError]()
-    for node, choice in _single_node_choices(request, alike, ranking, speeds):
+
+    placements = []
+    errors: list[EnsembleError] = []
+    for node, choice, _ in _single_node_choices(request, alike, ranking, speeds):
         try:
             placed = plan_on_devices(request, ledger.pick(node, choice, request.constraints), running, solve)
             if (shortfall := find_memory_shortfall(request, ledger, placed)) is not None:
-                other = _find_node_with_memory(request, ledger, alike, choice, ranking, shortfall[0])
+                other = _find_node_with_memory(request, ledger, alike, choice, ranking, shortfall.needed_bytes)
                 placed = plan_on_devices(request, ledger.pick(other, choice, request.constraints), running, solve)
                 placed = fit_host_memory(request, ledger, placed, solve)
-            found.append((placed.devices[0].node, placed))
+            placements.append(placed)
         except EnsembleError as error:
             errors.append(error)
-    if found:
-        best = max(placed.score for _, placed in found)
-        near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR_BEST
-        near = [(node, placed) for node, placed in found if placed.score >= near_enough * best]
-        return min(near, key=lambda f: (ranking(f[0]), _count_devices(single[f[0]]) - len(f[1].devices), f[0]))[1]
+    if placements:
+        return _select_placement(request, placements, single, ranking)
+
     total = sum_offers(offers.values())
     speeds = _relative_speeds(request.members, total)
     for choice in _device_choices(request, total, speeds, partial(_fits_offer, request, total)):
@@ -266,8 +289,29 @@ def _place_on_offers(
                 errors.append(error)
                 if not isinstance(error, HostMemoryError):
                     break
-    closest = next((error for error in errors if isinstance(error, HostMemoryError)), errors[-1] if errors else None)
-    raise closest or OutOfMemoryError("no device is free")
+    raise _select_closest_error(errors)
+
+
+def _select_placement(
+    request: DeviceRequest, placements: Sequence[ReplicaPlacement], offers: _Offers, ranking: _NodeRanking
+) -> ReplicaPlacement:
+    """Return the single-node placement with a nearly best score that has the best-ranked, and then fullest, node."""
+
+    def rank_placement(placed: ReplicaPlacement) -> tuple[_NodeRank, int, str]:
+        node = placed.devices[0].node
+        spare_devices = _count_devices(offers[node]) - len(placed.devices)
+        return ranking(node), spare_devices, node
+
+    best = max(placed.score for placed in placements)
+    near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR_BEST
+    return min((placed for placed in placements if placed.score >= near_enough * best), key=rank_placement)
+
+
+def _select_closest_error(errors: Sequence[EnsembleError]) -> EnsembleError:
+    for error in errors:
+        if isinstance(error, HostMemoryError):  # this candidate had enough devices
+            return error
+    return errors[-1] if errors else OutOfMemoryError("no device is free")
 
 
 def _find_node_with_memory(
@@ -279,8 +323,16 @@ def _find_node_with_memory(
     needed: int,
 ) -> str:
     """Return the best-ranked node that offers the devices and `needed` bytes, or else the one with the most memory."""
-    nodes = (node for offer, names in alike.items() if choice <= Counter(dict(offer)) for node in names)
-    return min(nodes, key=lambda n: (max(0, needed - ledger.get_free(n, request.constraints)[1]), ranking(n), n))
+
+    def rank_node(node: str) -> tuple[int, _NodeRank, str]:
+        _, free_bytes = ledger.get_free(node, request.constraints)
+        return max(0, needed - free_bytes), ranking(node), node
+
+    nodes = []
+    for offer, names in alike.items():
+        if choice <= Counter(dict(offer)):
+            nodes += names
+    return min(nodes, key=rank_node)
 
 
 def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
@@ -318,11 +370,13 @@ def _relative_speeds(members: tuple[PlanMember, ...], kinds: Iterable[DeviceClas
     """Return the speed of each usable device class: the mean over the members, each relative to its fastest class."""
     speeds = {kind: [_throughput(member, kind) for member in members] for kind in kinds}
     fastest = [max((row[m] for row in speeds.values()), default=0.0) for m in range(len(members))]
-    return {
-        kind: sum(speed / best for speed, best in zip(row, fastest, strict=True) if best) / len(members)
-        for kind, row in speeds.items()
-        if any(row) or any(_can_pair_with(member, kind) for member in members)
-    }
+    relative = {}
+    for kind, row in speeds.items():
+        is_usable = any(row) or any(_can_pair_with(member, kind) for member in members)
+        if is_usable:
+            ratios = (speed / best for speed, best in zip(row, fastest, strict=True) if best)
+            relative[kind] = sum(ratios) / len(members)
+    return relative
 
 
 def _throughput(member: PlanMember, kind: DeviceClass) -> float:
@@ -330,8 +384,12 @@ def _throughput(member: PlanMember, kind: DeviceClass) -> float:
     profiles = [profile for type_, profile in member.pairs.items() if type_.startswith(f"{kind.type}:")]
     if kind.type in member.profiles:
         profiles.append(member.profiles[kind.type])
-    points = (p for profile in profiles for p in profile.points if p.memory_bytes <= kind.memory_bytes)
-    return max((p.batch_size / p.device_seconds for p in points), default=0.0)
+    rates = []
+    for profile in profiles:
+        for point in profile.points:
+            if point.memory_bytes <= kind.memory_bytes:
+                rates.append(point.batch_size / point.device_seconds)
+    return max(rates, default=0.0)
 
 
 def _memory_fraction(member: PlanMember, kind: DeviceClass) -> float:
@@ -375,7 +433,7 @@ def _single_node_choices(
     alike: Mapping[Offer, list[str]],
     ranking: _NodeRanking,
     speeds: Mapping[DeviceClass, float],
-) -> Iterator[tuple[str, Counter[DeviceClass]]]:
+) -> Iterator[_NodeChoice]:
     """Yield single-node device choices, the most promising first, each on the best-ranked node that offers it."""
     best: dict[frozenset[tuple[DeviceClass, int]], tuple[_NodeRank, int, str]] = {}
     for offer, nodes in alike.items():
@@ -383,13 +441,17 @@ def _single_node_choices(
         for choice in _device_choices(request, dict(offer), speeds, partial(_fits_offer, request, dict(offer))):
             chosen = frozenset(choice.items())
             best[chosen] = min(best.get(chosen, key), key)
-    scored = sorted(
-        ((node, Counter(dict(chosen)), distance) for chosen, (distance, _, node) in best.items()),
-        key=lambda one: (-math.fsum(speeds[kind] * count for kind, count in one[1].items()), one[2], one[0]),
-    )
-    yield from ((node, choice) for node, choice, _ in scored[:_MAX_CANDIDATES])
-    largest = sorted(scored[_MAX_CANDIDATES:], key=lambda one: (-_total_memory(one[1]), one[0]))
-    yield from ((node, choice) for node, choice, _ in largest[:_MAX_CANDIDATES])
+
+    def rank_by_speed(choice: _NodeChoice) -> tuple[float, _NodeRank, str]:
+        speed = math.fsum(speeds[kind] * count for kind, count in choice.devices.items())
+        return -speed, choice.rank, choice.node
+
+    choices = [_NodeChoice(node, Counter(dict(chosen)), rank) for chosen, (rank, _, node) in best.items()]
+    choices.sort(key=rank_by_speed)
+    yield from choices[:_MAX_CANDIDATES]
+    # The members may not fit on any of the fastest.
+    largest = sorted(choices[_MAX_CANDIDATES:], key=lambda choice: (-_total_memory(choice.devices), choice.node))
+    yield from largest[:_MAX_CANDIDATES]
 
 
 def _total_memory(choice: Mapping[DeviceClass, int]) -> int:
@@ -419,9 +481,11 @@ def _fits_node(
     request: DeviceRequest, ledger: Ledger, node: str, kept: tuple[Device, ...], choice: Counter[DeviceClass]
 ) -> bool:
     """Return whether a node has the host cores for a choice, besides the replica's current devices there."""
-    has = _count_gpus_and_cpus(Counter(device_class(device) for device in kept if device.node == node))
+    kept_here = Counter(device_class(device) for device in kept if device.node == node)
+    kept_gpus, kept_cores = _count_gpus_and_cpus(kept_here)
     gpus, cores = _count_gpus_and_cpus(choice)
-    more = request.host.compute_gpu_millis(has[0] + gpus, has[1] + cores) - request.host.compute_gpu_millis(*has)
+    booked = request.host.compute_gpu_millis(kept_gpus, kept_cores)
+    more = request.host.compute_gpu_millis(kept_gpus + gpus, kept_cores + cores) - booked
     return not more or ledger.has_capacity(node, MILLIS * request.constraints.cores_per_device * cores + more, 0)
 
 
@@ -458,9 +522,11 @@ def _with_paired_cpus(
     request: DeviceRequest, choice: Counter[DeviceClass], kinds: Mapping[DeviceClass, int], fits: FitCheck
 ) -> Counter[DeviceClass] | None:
     """Return the choice with a CPU device for each partition pair, or None if that is useless or does not fit."""
-    cores = next(
-        (kind for kind in sorted(kinds) if any(_can_pair_with(member, kind) for member in request.members)), None
-    )
+
+    def is_pairable(kind: DeviceClass) -> bool:
+        return any(_can_pair_with(member, kind) for member in request.members)
+
+    cores = next(filter(is_pairable, sorted(kinds)), None)
     if cores is None:
         return None
     paired = Counter(choice)
@@ -476,8 +542,10 @@ def _minimal_cover(
 ) -> Counter[DeviceClass] | None:
     """Return a small set of devices in which every member can run on one, or None."""
     choice: Counter[DeviceClass] = Counter()
-    capable = [[kind for kind in ordered if _throughput(member, kind)] for member in request.members]
-    for kinds_of_member in sorted(capable, key=len):
+    capable = []
+    for member in request.members:
+        capable.append([kind for kind in ordered if _throughput(member, kind)])
+    for kinds_of_member in sorted(capable, key=len):  # the most constrained member chooses first
         if not any(choice[kind] for kind in kinds_of_member):
             left = (kind for kind in kinds_of_member if choice[kind] < kinds[kind])
             best = next((kind for kind in left if fits(choice + Counter([kind]))), None)
@@ -628,9 +696,10 @@ def _place_on_free(
             raise EnsembleError(_ONLY_GPU_NODES) from error
 
     existing = {node: offer for node, offer in offers.items() if ledger.nodes[node].pool is None}
-    by_price = request.objective.goal is Goal.LOWEST_COST
-    if by_price and (cheapest := _place_cheapest(ledger, offers if scale_up else existing, attempt)) is not None:
-        return cheapest
+    if request.objective.goal is Goal.LOWEST_COST:
+        cheapest = _place_cheapest(ledger, offers if scale_up else existing, attempt)
+        if cheapest is not None:
+            return cheapest
     if len(existing) == len(offers):
         return attempt(offers, offers)
     try:

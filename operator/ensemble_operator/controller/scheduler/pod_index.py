@@ -49,7 +49,8 @@ class PodIndex:
             self.all.append(pod)
             self.keys[pod.uid] = key
             self.by_owner[pod.owner].append(pod)
-            by_namespace[key[0]].append(pod)
+            namespace, _ = key
+            by_namespace[namespace].append(pod)
             if not managed[key].has_ended:
                 self.held_devices += pod.devices
             self._record_exit(pod, managed[key], is_stuck=pod.uid in state.stuck_pods)

@@ -83,13 +83,17 @@ class DeviceCatalog:
         return types - {device.type for device in sample_devices(others, constraints, self._capacity)}
 
     def _compute(self, constraints: NodeConstraints) -> AvailableDevices:
-        open_nodes = [
-            n for n in self._inventory.nodes if n.pool is None and explain_unschedulable(n, constraints) is None
-        ]
+        open_nodes = []
+        for node in self._inventory.nodes:
+            if node.pool is None and explain_unschedulable(node, constraints) is None:
+                open_nodes.append(node)
         kinds = tuple(sample_devices(self._existing, constraints, self._capacity))
         count = sum(self._capacity.count_free(node.name, constraints).total() for node in open_nodes)
         types, names = {device.type for device in kinds}, {node.name for node in open_nodes}
-        used = {d.gpu_slot for d in self._held if d.type in types and d.node in names}
+        used = set()
+        for device in self._held:
+            if device.type in types and device.node in names:
+                used.add(device.gpu_slot)
         supply = DeviceSupply(count, max(0, count - len(used)), tuple(sorted({d.source for d in kinds})))
         ahead = {
             device.type: device
@@ -124,10 +128,11 @@ class RowSizes:
         """Index the ensembles. `parse_spec` returns a spec or its validation error."""
         self._oldest: dict[tuple[str, str], int] = {}
         """By namespace and model digest, the row size in bytes of the oldest ensemble."""
-        selected = {
-            name for name, found in cluster.profiles.items() if any(lacks_row_size(one.document) for one in found)
-        }
-        existing = [record for record in cluster.state.ensembles.values() if record.namespace in selected]
+        namespaces = set()
+        for namespace, profiles in cluster.profiles.items():
+            if any(lacks_row_size(profile.document) for profile in profiles):
+                namespaces.add(namespace)
+        existing = [record for record in cluster.state.ensembles.values() if record.namespace in namespaces]
         for record in sorted(existing, key=lambda record: (record.created, record.name)):
             spec, files = parse_spec(record), cluster.digests_by_uri[record.namespace]
             if isinstance(spec, InvalidSpec) or spec.devices.simulated:  # these are never profiled
@@ -171,7 +176,9 @@ def find_missing_profiles(
     for member in spec.members:
         digest = digests.get(member.name)
         keys = _list_profile_keys(spec, member, digest or member.model.uri, devices, pairs)
-        lacking = [key for key in keys if digest is None or not _has_usable_profile(table, key, member)]
+        lacking = keys
+        if digest is not None:
+            lacking = [key for key in keys if not _has_usable_profile(table, key, member)]
         for key in lacking:
             name = make_profiling_name(key, hash_profiling_inputs(spec, member))
             missing = MissingProfile(key, member.name, None, pod=name, is_essential=len(lacking) == len(keys))
@@ -311,12 +318,14 @@ def find_missing_fusion_costs(
 
 def add_estimates(table: ProfileTable, estimates: Mapping[str, str]) -> ProfileTable:
     """Fill in the missing profiles of each digest in `estimates` from those of the digest that it maps to."""
-    guessed = {
-        (new, *key[1:]): replace(profile, digest=new)
-        for new, old in estimates.items()
-        for key, profile in table.profiles.items()
-        if key[0] == old and (new, *key[1:]) not in table.profiles
-    }
+    guessed = {}
+    for new, old in estimates.items():
+        for (digest, device_type, precision, partition), profile in table.profiles.items():
+            if digest != old:
+                continue
+            key = (new, device_type, precision, partition)
+            if key not in table.profiles:
+                guessed[key] = replace(profile, digest=new)
     return replace(table, profiles={**table.profiles, **guessed}) if guessed else table
 
 
@@ -324,17 +333,16 @@ def add_candidate_profiles(
     candidate: Candidate, serving: RolloutDecision, estimated: Iterable[str], measured: ProfileTable
 ) -> Candidate:
     """Return the candidate with the profiles of its new models, and with stand-ins for the `estimated` members."""
-    profiled = {key[0] for key in measured.profiles}
+    profiled = {digest for digest, _, _, _ in measured.profiles}
     estimates = {}
     for name in estimated:
         old = serving.digests[name]
         if old != candidate.digests[name]:
             estimates[candidate.digests[name]] = old if old in profiled else serving.state.estimates.get(old, old)
     changed = [m for m in candidate.spec.members if candidate.digests[m.name] != serving.digests[m.name]]
-    profiles = {
-        (member.name, key[1]): profile
-        for member in changed
-        for key, profile in measured.profiles.items()
-        if (key[0], key[2]) == (candidate.digests[member.name], member.precision.value)
-    }
+    profiles = {}
+    for member in changed:
+        for (digest, device_type, precision, _), profile in measured.profiles.items():
+            if digest == candidate.digests[member.name] and precision == member.precision.value:
+                profiles[member.name, device_type] = profile
     return replace(candidate, profiles=profiles, estimates=estimates)

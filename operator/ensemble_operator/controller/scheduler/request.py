@@ -43,11 +43,12 @@ class Replica:
             free.setdefault(device.type, []).append(device)
         own = sorted(self.devices, key=lambda device: (device.node, device.name))
         places = {(old.node, old.name): free[old.type].pop(0) for old in own if free.get(old.type)}
-        return {
-            (new.node, new.name, member): size
-            for (node, name, member), size in self.running.items()
-            if (new := places.get((node, name))) is not None
-        }
+        cells = {}
+        for (node, name, member), batch_size in self.running.items():
+            target = places.get((node, name))
+            if target is not None:
+                cells[target.node, target.name, member] = batch_size
+        return cells
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
+from typing import NamedTuple
 
 from ensemble_operator.api.autoscaling import Autoscaling, Scale
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -37,10 +38,16 @@ _SIZING_SECONDS = 2.0
 """Time per cycle after which no further replica size is solved. One takes up to a few seconds."""
 _MIN_GOODPUT_RATIO = 0.1
 
-Shape = tuple[int, bool]
-"""Devices of a replica, and whether it is an idle ensemble's CPU replica."""
 BuildRequest = Callable[[Demand, int | None], DeviceRequest]
 """Builds the request for a demand, with a limit of devices per replica other than the spec's."""
+
+
+class Shape(NamedTuple):
+    """The size of a replica."""
+
+    devices: int
+    is_idle: bool
+    """Whether it is an idle ensemble's CPU replica."""
 
 
 @dataclass
@@ -56,8 +63,9 @@ class _Sizes:
 
     def get_rate(self, shape: Shape) -> float | None:
         """Return the capacity of one replica, or None if no replica may have this shape."""
-        devices, idle = shape
-        return (self.idle_rate if devices == self.idle_devices else None) if idle else self.goodput.get(devices)
+        if not shape.is_idle:
+            return self.goodput.get(shape.devices)
+        return self.idle_rate if shape.devices == self.idle_devices else None
 
 
 @dataclass
@@ -96,8 +104,9 @@ class ReplicaScaler:
         state = self._states.setdefault(uid, _EnsembleState())
         if state.shapes and is_served_by_others(state.shapes, pods):
             state.shapes = None
-        shapes = state.shapes
-        return frozenset(shapes if shapes is not None else (pod.replica for pod in pods if pod.serving))
+        if state.shapes is not None:
+            return frozenset(state.shapes)
+        return frozenset(pod.replica for pod in pods if pod.serving)
 
     def has_sizes(self, uid: str) -> bool:
         """Return whether a replica size is known that meets the ensemble's latency target."""
@@ -133,8 +142,9 @@ class ReplicaScaler:
         assert spec.autoscaling is not None
         running = {min(len(replica.devices), limit) for replica in demand.held.values()}
         candidates = sorted({*list_replica_sizes(limit), *running})
-        can_use_gpus = DeviceKind.GPU in demand.constraints.kinds
-        on_gpus = frozenset(m.name for m in spec.members if can_use_gpus and DeviceKind.GPU in spec.get_device_kinds(m))
+        on_gpus: frozenset[str] = frozenset()
+        if DeviceKind.GPU in demand.constraints.kinds:
+            on_gpus = frozenset(m.name for m in spec.members if DeviceKind.GPU in spec.get_device_kinds(m))
         for members in dict.fromkeys((on_gpus, on_gpus if request.demand.gpu_members else frozenset())):
             for devices in filter(None, candidates[-1:] if spec.devices.simulated else candidates):
                 if sizes.goodput and (sizes.gpu_members != members or demand.spec.devices.sharing):
@@ -147,14 +157,20 @@ class ReplicaScaler:
                 if plan is not None and (goodput := _get_goodput(spec, plan)) > sizes.goodput.get(len(plan.devices), 0):
                     sizes.goodput[len(plan.devices)], sizes.gpu_members = goodput, members
                 yield
-        for devices in list_replica_sizes(limit) if spec.autoscaling.idle and sizes.gpu_members else ():
-            sized = build(demand, devices)
-            plan = self._plan(spec, replace(sized, demand=replace(sized.demand, on_cpu=True)))
-            if plan is not None:
-                sizes.idle_devices, sizes.idle_rate = len(plan.devices), plan.throughput
-                break
-            yield
+        if spec.autoscaling.idle and sizes.gpu_members:
+            yield from self._solve_idle_size(sizes, demand, build, limit)
         state.sizes = sizes
+
+    def _solve_idle_size(self, sizes: _Sizes, demand: Demand, build: BuildRequest, limit: int) -> Iterator[None]:
+        """Record the smallest CPU replica in `sizes`, yielding after each size that has no plan."""
+        for devices in list_replica_sizes(limit):
+            sized = build(demand, devices)
+            plan = self._plan(demand.spec, replace(sized, demand=replace(sized.demand, on_cpu=True)))
+            if plan is not None:
+                sizes.idle_devices = len(plan.devices)
+                sizes.idle_rate = plan.throughput
+                return
+            yield
 
     def _plan(self, spec: EnsembleSpec, request: DeviceRequest) -> Plan | None:
         """Plan one replica as if no ensemble held a device or any quota. Return None if that is infeasible."""
@@ -181,21 +197,27 @@ class ReplicaScaler:
         if not sizes.goodput:
             return _keep_replicas(demand, build, settings, is_sizing=state.steps is not None)
         serving = [pod for pod in pods if pod.serving]
-        ready = {pod.replica for pod in serving} - {pod.replica for pod in serving if not pod.ready}
+        unready = {pod.replica for pod in serving if not pod.ready}
+        ready = {pod.replica for pod in serving} - unready
         if state.shapes is None:
             state.shapes = _recover_shapes(demand, sizes)
         scale = _make_feasible(target or state.scale or _recover_scale(state.shapes, ready, settings), sizes, settings)
-        shape = scale.devices, scale.idle
-        # A replica that needs new pods anyway gets the desired size.
-        shapes = {i: old if i in demand.held and i not in demand.outdated else shape for i, old in state.shapes.items()}
-        if demand.spec.devices.simulated or demand.spec.devices.sharing:  # their device count does not tell their size
-            shapes = {i: shape if old[1] == scale.idle else old for i, old in shapes.items()}
-        kept = sorted(
-            (i for i in shapes if shapes[i] == shape), key=lambda i: (i not in ready, i not in demand.held, i)
-        )
+        shape = Shape(scale.devices, scale.idle)
+        shapes = _update_shapes(state.shapes, shape, demand)
+
+        # Replicas of the desired shape stay, the ready ones first. New ones take indices that no pod has.
+        kept = [index for index in shapes if shapes[index] == shape]
+        kept.sort(key=lambda index: (index not in ready, index not in demand.held, index))
         used = shapes.keys() | {pod.replica for pod in pods}
-        desired = list(islice((*kept, *islice((i for i in count() if i not in used), scale.replicas)), scale.replicas))
-        retiring = {i: old for i, old in shapes.items() if old != shape and i in ready}
+        unused = (index for index in count() if index not in used)
+        desired = kept[: scale.replicas]
+        desired += islice(unused, scale.replicas - len(desired))
+
+        # Replicas of another shape serve until the desired ones are all ready, or have as much capacity.
+        retiring = {}
+        for index, old in shapes.items():
+            if old != shape and index in ready:
+                retiring[index] = old
         taken_over = len(ready.intersection(desired))
         old_rate = sum(sizes.get_rate(old) or math.inf for old in retiring.values())
         if taken_over == scale.replicas or taken_over * (sizes.get_rate(shape) or 0.0) >= old_rate:
@@ -302,19 +324,39 @@ def keep_scale(demand: Demand, request: DeviceRequest, settings: Autoscaling) ->
     return replace(request.with_max_devices(size or min(request.demand.max_devices, allowed)), moves=moves)
 
 
+def _update_shapes(shapes: Mapping[int, Shape], desired: Shape, demand: Demand) -> dict[int, Shape]:
+    """Return the shapes in which each replica has the desired one, unless that would cost it its pods."""
+    # With these, the device count does not determine a replica's size.
+    ignores_count = demand.spec.devices.simulated or demand.spec.devices.sharing
+    updated = {}
+    for index, shape in shapes.items():
+        needs_new_pods = index not in demand.held or index in demand.outdated
+        is_equivalent = ignores_count and shape.is_idle == desired.is_idle
+        updated[index] = desired if needs_new_pods or is_equivalent else shape
+    return updated
+
+
 def _recover_shapes(demand: Demand, sizes: _Sizes) -> dict[int, Shape]:
-    return {
-        index: (len(held.devices), bool(sizes.gpu_members) and all(d.kind is DeviceKind.CPU for d in held.devices))
-        for index, held in demand.held.items()
-        if index in demand.replica_indices
-    }
+    shapes = {}
+    for index, held in demand.held.items():
+        if index in demand.replica_indices:
+            is_idle = bool(sizes.gpu_members) and all(device.kind is DeviceKind.CPU for device in held.devices)
+            shapes[index] = Shape(len(held.devices), is_idle)
+    return shapes
 
 
 def _recover_scale(shapes: Mapping[int, Shape], ready: Container[int], settings: Autoscaling) -> Scale:
     """Return the scale of the replicas that serve most, or the smallest scale if there are none."""
-    replicas, serving = Counter(shapes.values()), Counter(shape for i, shape in shapes.items() if i in ready)
-    shape = max(replicas, key=lambda s: (serving[s] > 0, not s[1], serving[s] * s[0], s), default=None)
-    return Scale(settings.min_replicas, 0) if shape is None else Scale(replicas[shape], *shape)
+    if not shapes:
+        return Scale(settings.min_replicas, 0)
+    replicas = Counter(shapes.values())
+    serving = Counter(shape for index, shape in shapes.items() if index in ready)
+
+    def rank_shape(shape: Shape) -> tuple[bool, bool, int, Shape]:
+        return serving[shape] > 0, not shape.is_idle, serving[shape] * shape.devices, shape
+
+    shape = max(replicas, key=rank_shape)
+    return Scale(replicas[shape], shape.devices, shape.is_idle)
 
 
 def _make_feasible(scale: Scale, sizes: _Sizes, settings: Autoscaling) -> Scale:

@@ -11,11 +11,11 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import count
+from itertools import chain, count
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.policy.gpu_sharing import GROWTH, MAX_GPU_TIME, MAX_SHARES, Load, SharedGpu, rank_gpus
-from ensemble_operator.controller.scheduler.ledger import Ledger
+from ensemble_operator.controller.scheduler.ledger import GpuShares, Ledger
 from ensemble_operator.controller.scheduler.placement import Solve, find_memory_shortfall, plan_on_devices
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.inventory.constraints import explain_unschedulable
@@ -84,9 +84,10 @@ def has_outgrown(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacemen
         return False
     if gpu.is_partitioned or is_alone(request, shares):
         return not can_sustain(request, placed, solve)
-    growths = {one.name: (s.rate - s.planned_rate) * s.seconds for one in shares if (s := one.share)}
+    by_name = {sharer.name: sharer.share for sharer in shares if sharer.share}
+    growths = {name: (share.rate - share.planned_rate) * share.seconds for name, share in by_name.items()}
     if max(growths.values()) <= 0:  # no rate has grown, so a latency target was lowered
-        growths = {one.name: -(s.p99_seconds or math.inf) for one in shares if (s := one.share)}
+        growths = {name: -(share.p99_seconds or math.inf) for name, share in by_name.items()}
     return max(growths, key=lambda name: (growths[name], name)) == device.name
 
 
@@ -123,11 +124,11 @@ def place_share(
         running: The cells of a released replica. On the same GPU it keeps its share's name, so its old pod stops first.
         join_only: Whether only GPUs with other ensembles qualify.
     """
-    gpus = {gpu.gpu_slot: (gpu, shares) for gpu, shares in _list_shared_gpus(request, ledger, siblings)}
+    gpus = {shared.gpu.gpu_slot: shared for shared in _list_shared_gpus(request, ledger, siblings)}
     if join_only:
-        gpus = {slot: entry for slot, entry in gpus.items() if not is_alone(request, entry[1])}
+        gpus = {slot: shared for slot, shared in gpus.items() if not is_alone(request, shared.shares)}
     else:
-        gpus |= {gpu.gpu_slot: (gpu, ()) for gpu in _list_free_gpus(request, ledger)}
+        gpus |= {gpu.gpu_slot: GpuShares(gpu, ()) for gpu in _list_free_gpus(request, ledger)}
     kinds = {(gpu.type, gpu.memory_bytes): gpu for gpu, _ in gpus.values()}
 
     def rank_slot(slot: tuple[str, str]) -> tuple[bool, int, int]:
@@ -136,7 +137,10 @@ def place_share(
         return not shares, -request.constraints.score_preference(ledger.nodes[node]), siblings.get(node, 0)
 
     for compact in (True, False):
-        plans = {kind: plan for kind, gpu in kinds.items() if (plan := _plan(request, gpu, solve, compact=compact))}
+        plans = {}
+        for kind, gpu in kinds.items():
+            if plan := _plan(request, gpu, solve, compact=compact):
+                plans[kind] = plan
         loads = {kind: _to_load(request, plan) for kind, plan in plans.items()}
         options = {
             slot: (_to_shared_gpu(gpu, shares, replacing=request.key), loads[gpu.type, gpu.memory_bytes])
@@ -145,11 +149,11 @@ def place_share(
         }
         ranked = sorted(rank_gpus(options), key=rank_slot)
         # The packing model ignores batching, with which a replica that is alone sustains much more.
-        alone = [
-            slot
-            for slot, (gpu, load) in options.items()
-            if (gpu.partitioned or is_alone(request, gpus[slot][1])) and gpu.with_load(load).has_memory()
-        ]
+        alone = []
+        for slot, (option, load) in options.items():
+            is_isolated = option.partitioned or is_alone(request, gpus[slot].shares)
+            if is_isolated and option.with_load(load).has_memory():
+                alone.append(slot)
         for slot in dict.fromkeys((*ranked, *alone)):
             gpu, shares = gpus[slot]
             kind = gpu.type, gpu.memory_bytes
@@ -163,27 +167,28 @@ def place_share(
     return None
 
 
-def _list_shared_gpus(
-    request: DeviceRequest, ledger: Ledger, siblings: Mapping[str, int]
-) -> Iterator[tuple[Device, tuple[Device, ...]]]:
+def _list_shared_gpus(request: DeviceRequest, ledger: Ledger, siblings: Mapping[str, int]) -> Iterator[GpuShares]:
     """Yield the GPUs that the ensemble's namespace shares and on which it may start a pod, with their shares."""
     constraints, (millis, size) = request.constraints, request.host.overhead
     millis += GPU_MILLIS
     if DeviceKind.GPU not in constraints.kinds or (constraints.millis is not None and constraints.millis < millis):
         return
-    for _, (gpu, shares) in sorted(ledger.shared_gpus.items()):
+    needs_dra = constraints.pinned or constraints.gpu_quotas.get(GPU) == 0
+    for _, shared in sorted(ledger.shared_gpus.items()):
+        gpu, shares = shared
         node = ledger.nodes[gpu.node]
-        if (
-            shares[0].tenant == request.namespace
-            and not (siblings.get(gpu.node) and any(is_alone(request, (one,)) for one in shares))
-            and gpu.node not in request.avoided_nodes
-            and gpu.name not in node.closed_gpus
-            and (gpu.driver is not None or (not constraints.pinned and constraints.gpu_quotas.get(GPU) != 0))
-            and ledger.can_add_pod(gpu.node, millis, request.host.pod_bytes + size)
-            and explain_unschedulable(node, constraints) is None
-            and gpu.type not in constraints.explain_unsupported_gpus(node)
-        ):
-            yield gpu, shares
+        if shares[0].tenant != request.namespace:  # all shares of a GPU have one tenant
+            continue
+        has_sibling = siblings.get(gpu.node) and any(is_alone(request, (share,)) for share in shares)
+        if has_sibling or gpu.node in request.avoided_nodes or gpu.name in node.closed_gpus:
+            continue
+        if needs_dra and gpu.driver is None:
+            continue
+        if not ledger.can_add_pod(gpu.node, millis, request.host.pod_bytes + size):
+            continue
+        is_schedulable = explain_unschedulable(node, constraints) is None
+        if is_schedulable and gpu.type not in constraints.explain_unsupported_gpus(node):
+            yield shared
 
 
 def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
@@ -199,7 +204,10 @@ def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
         return
     offers = ledger.offers_for_new_pod(request)
     for node in sorted(offers, key=lambda n: (sum(c for kind, c in offers[n] if kind.kind is DeviceKind.GPU), n)):
-        wanted = {kind: 1 for kind, _ in offers[node] if kind.pinnable or kind.slots}
+        wanted = {}
+        for kind, _ in offers[node]:
+            if kind.pinnable or kind.slots:
+                wanted[kind] = 1
         for gpu in ledger.pick(node, wanted, request.constraints):
             if (gpu.driver is not None or gpu.slots) and gpu.name not in ledger.nodes[node].closed_gpus:
                 yield gpu
@@ -207,10 +215,12 @@ def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
 
 def _plan(request: DeviceRequest, gpu: Device, solve: Solve, *, compact: bool) -> Plan | None:
     """Plan the ensemble on one GPU, with little memory or with all of it. Return None if that is infeasible."""
-    profiles = [member.profiles.get(gpu.type) for member in request.members]
-    smallest = [min(one.points, key=lambda point: point.memory_bytes) for one in profiles if one and one.points]
-    if len(smallest) < len(profiles):
-        return None
+    smallest = []
+    for member in request.members:
+        profile = member.profiles.get(gpu.type)
+        if profile is None or not profile.points:
+            return None
+        smallest.append(min(profile.points, key=lambda point: point.memory_bytes))
     context = max(point.context_bytes for point in smallest)
     budget = int((gpu.memory_bytes - compute_share_bytes((), request.demand.gpu_processes)) / SHARE_HEADROOM)
     if compact:
@@ -229,7 +239,8 @@ def _to_load(request: DeviceRequest, plan: Plan) -> Load:
         points = [point for point in profiles[member][device.type].points if point.batch_size <= size]
         full, rest = divmod(rows, size)
         seconds += full * points[-1].whole_seconds
-        seconds += next(point.whole_seconds for point in points if point.batch_size >= rest) if rest else 0.0
+        if rest:
+            seconds += next(point.whole_seconds for point in points if point.batch_size >= rest)
         cells.append(points[-1])
     memory = compute_share_bytes(cells, request.demand.gpu_processes)
     return Load(memory, seconds, compute_request_rate(request), _get_target(request))
@@ -250,10 +261,12 @@ def _to_shared_gpu(gpu: Device, shares: Sequence[Device], replacing: str = "") -
 def _make_share(
     request: DeviceRequest, gpu: Device, shares: Sequence[Device], load: Load, running: RunningCells
 ) -> Device:
-    prefix, taken = f"{gpu.name[:48].rstrip('-')}-share-", {one.name for one in shares}
-    before = [name for node, name, _ in running if node == gpu.node and name.startswith(prefix)]
+    prefix = f"{gpu.name[:48].rstrip('-')}-share-"
+    taken = {sharer.name for sharer in shares}
+    on_node = (name for node, name, _ in running if node == gpu.node)
+    previous = (name for name in on_node if name.startswith(prefix))
     fresh = (prefix + hash_json([request.key, number], 6) for number in count())
-    name = next(name for names in (before, fresh) for name in names if name not in taken)
+    name = next(name for name in chain(previous, fresh) if name not in taken)
     share = GpuShare(gpu.name, gpu.memory_bytes, request.key, load.seconds, load.rate, load.rate, load.p99_seconds)
     return replace(gpu, name=name, memory_bytes=load.memory_bytes, share=share)
 

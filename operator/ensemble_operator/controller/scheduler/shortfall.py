@@ -31,7 +31,8 @@ def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, er
     if isinstance(error, HostMemoryError):
         return str(error)
     usable = _usable_offers(request, capacity)
-    if not usable or not all(member.profiles or member.pairs for member in request.members):
+    has_profiles = all(member.profiles or member.pairs for member in request.members)
+    if not usable or not has_profiles:
         return explain_no_devices(request.constraints, capacity, request.host.pod_millis, request.host.pod_bytes)
     if not isinstance(error, OutOfMemoryError):
         return str(error)
@@ -92,9 +93,8 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
                 details["GpusInUse"] = {"other workloads hold all their GPUs"}
     parts = ["no node has a device that it may use"]
     if excluded:
-        parts.append(
-            "nodes refused: " + ", ".join(_format_rejection(*one, details[one[0]]) for one in sorted(excluded.items()))
-        )
+        rejections = (_format_rejection(word, nodes, details[word]) for word, nodes in sorted(excluded.items()))
+        parts.append("nodes refused: " + ", ".join(rejections))
     if pools:
         parts.append("pools refused: " + ", ".join(f"{pool} {reason}" for pool, reason in sorted(pools.items())))
     more = [f"and {len(notes) - _MAX_NOTES} more nodes with such notes"] if len(notes) > _MAX_NOTES else []
@@ -144,8 +144,9 @@ def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
             request.constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis
         ).values()
     )
+    profiled_types = {device_type for member in request.members for device_type in member.profiles}
     for offer, nodes in offers.items():
-        usable = frozenset((k, c) for k, c in offer if any(k.type in m.profiles for m in request.members))
+        usable = frozenset((kind, count) for kind, count in offer if kind.type in profiled_types)
         if usable:
             found[usable] += nodes
     return found
@@ -171,7 +172,10 @@ def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int
 
 
 def _min_memory(member: PlanMember, kinds: set[DeviceClass]) -> int:
-    sizes = (p.memory_bytes for kind in kinds if (f := member.profiles.get(kind.type)) for p in f.points)
+    sizes = []
+    for kind in kinds:
+        if profile := member.profiles.get(kind.type):
+            sizes += [point.memory_bytes for point in profile.points]
     return min(sizes, default=0)
 
 
@@ -179,8 +183,8 @@ def _describe_offer(offer: Offer, size: int) -> tuple[int, int, str]:
     """Return the number of large enough devices in an offer, the largest size, and a description."""
     enough = sum(count for kind, count in offer if kind.memory_bytes >= size)
     largest = max(kind.memory_bytes for kind, _ in offer)
-    count = enough or sum(c for kind, c in offer if kind.memory_bytes == largest)
-    return enough, largest, f"{count} of {_format_gib(largest)}"
+    of_largest = sum(count for kind, count in offer if kind.memory_bytes == largest)
+    return enough, largest, f"{enough or of_largest} of {_format_gib(largest)}"
 
 
 def _format_devices(count: int) -> str:

@@ -18,17 +18,20 @@ def distrust_foreign_pods(state: ClusterState) -> ClusterState:
     """
     owners = {(namespace, record.uid) for (namespace, _), record in state.ensembles.items()}
     displaced = _find_displaced_shares(state)
-    foreign = {
-        key: PodRecord(pod.use and pod.use.as_foreign(), None)
-        for key, pod in state.pods.items()
-        if pod.own is not None
-        and ((key[0], pod.own.owner) not in owners or (pod.use and not pod.use.consistent) or key in displaced)
-    }
-    claims = {
-        key: replace(claim, ours=False)
-        for key, claim in state.claims.items()
-        if claim.ours and not _is_trusted_claim(state, claim, foreign)
-    }
+    foreign = {}
+    for key, pod in state.pods.items():
+        if pod.own is None:
+            continue
+        namespace, _ = key
+        has_owner = (namespace, pod.own.owner) in owners
+        is_consistent = pod.use is None or pod.use.consistent
+        if not has_owner or not is_consistent or key in displaced:
+            foreign[key] = PodRecord(pod.use and pod.use.as_foreign(), None)
+
+    claims = {}
+    for key, claim in state.claims.items():
+        if claim.ours and not _is_trusted_claim(state, claim, foreign):
+            claims[key] = replace(claim, ours=False)
     if not foreign and not claims:
         return state
     return replace(state, pods={**state.pods, **foreign}, claims={**state.claims, **claims})
@@ -40,23 +43,39 @@ def _is_trusted_claim(state: ClusterState, claim: ClaimUsage, foreign: Collectio
         return False
     keys = [(claim.namespace, name) for name in (claim.users if claim.shared else (claim.pod,))]
     users = {key: state.pods[key].own for key in keys if key in state.pods}
-    strangers = [pod for key, pod in users.items() if pod is None or key in foreign]
+    strangers = []
+    for key, pod in users.items():
+        if pod is None:
+            return False  # it lacks even the operator's labels
+        if key in foreign:
+            strangers.append(pod)
     if not strangers:
         return True
     # The pods of a deleted ensemble outlive it for a moment, which must not cost the other sharers their GPU. A forger
     # gains nothing from this: the genuine sharer keeps other namespaces off the GPU.
     has_genuine_user = len(strangers) < len(users)
-    return has_genuine_user and all(pod is not None and pod.uid in claim.owners for pod in strangers)
+    return has_genuine_user and all(pod.uid in claim.owners for pod in strangers)
 
 
 def _find_displaced_shares(state: ClusterState) -> set[ObjectKey]:
     """Return the pods that claim a share of a GPU which Kubernetes has allocated to other namespaces only."""
-    sharing = {key: pod.use for key, pod in state.pods.items() if pod.use is not None and pod.use.shares}
+    sharing = {}
+    for key, pod in state.pods.items():
+        if pod.use is not None and pod.use.shares:
+            sharing[key] = pod.use
     if not sharing:
         return set()
     nodes = {(part.driver, part.pool, d.name): d.node for part in state.slices.values() for d in part.devices}
     holders: dict[tuple[str | None, str], set[str]] = defaultdict(set)
     for claim in state.claims.values():
         for device in claim.devices:
-            holders[nodes.get(device), device[2]].add(claim.namespace)
-    return {key for key, use in sharing.items() for slot in use.holds or () if key[0] not in holders.get(slot, key[:1])}
+            _, _, device_name = device
+            holders[nodes.get(device), device_name].add(claim.namespace)
+
+    displaced = set()
+    for key, use in sharing.items():
+        namespace, _ = key
+        for slot in use.holds or ():
+            if slot in holders and namespace not in holders[slot]:
+                displaced.add(key)
+    return displaced

@@ -29,7 +29,10 @@ def consolidate(mover: Mover, states: Sequence[EnsembleState]) -> None:
     nodes = [name for name in holders.keys() - mover.busy_nodes - mover.draining_nodes if free.nodes[name].pool is None]
     usage = {node: free.get_utilization(node) for node in nodes}
     fullest = sorted(nodes, key=lambda node: (-usage[node], node))
-    sources = [(i, node) for i, node in enumerate(fullest) if usage[node] <= _MAX_UTILIZATION and node not in pinned]
+    sources = []
+    for position, node in enumerate(fullest):
+        if usage[node] <= _MAX_UTILIZATION and node not in pinned:
+            sources.append((position, node))
     for position, source in sources[::-1][:_MAX_SOURCES]:
         targets = [node for node in fullest[:position] if node not in mover.suspect_nodes]
         if _move_all(mover, holders[source], targets):

@@ -222,7 +222,10 @@ def _is_replaceable(snapshot: Snapshot, state: EnsembleState, offer_counts: dict
         offer_counts[id(offers)] = Counter(offers.values())
     others = offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
     kinds = {kind for offer in others for kind, _ in offer}
-    return all(
-        any(k.type in m.profiles and (k.kind is DeviceKind.GPU or m.name not in gpu_only) for k in kinds)
-        for m in request.members
-    )
+    all_types = {kind.type for kind in kinds}
+    gpu_types = {kind.type for kind in kinds if kind.kind is DeviceKind.GPU}
+    for member in request.members:
+        allowed_types = gpu_types if member.name in gpu_only else all_types
+        if allowed_types.isdisjoint(member.profiles):
+            return False
+    return True

@@ -71,10 +71,10 @@ def _list_profiling_tiers(state: EnsembleState) -> tuple[Tier, ...]:
 
 
 def _needs_devices(turn: Turn) -> bool:
+    if turn.has_profilers:
+        return True
     state = turn.state
-    return turn.has_profilers or not all(
-        index in state.held and state.is_intact(index, state.held[index]) for index in turn.indices
-    )
+    return not all(index in state.held and state.is_intact(index, state.held[index]) for index in turn.indices)
 
 
 def sort_victims(holders: Sequence[Holder]) -> list[Holder]:

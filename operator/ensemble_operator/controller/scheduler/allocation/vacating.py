@@ -68,7 +68,10 @@ def _may_help(holder: Holder, waiting: EnsembleState) -> bool:
     if waiting.request.rank.is_outranked_by(holder.state.request.rank):
         return False
     requests = (waiting.request, *(profiler.request for profiler in waiting.profilers))
-    types = {type_ for request in requests for member in request.members for type_ in member.profiles}
+    types: set[str] = set()
+    for request in requests:
+        for member in request.members:
+            types.update(member.profiles)
     return any(device.type in types for device in holder.devices)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ensemble_operator.controller.decision import Notice, Victim
 from ensemble_operator.controller.scheduler.allocation.snapshot import Attempt, Snapshot
@@ -36,6 +37,13 @@ class Preemption:
     placed: ReplicaPlacement
     pods: tuple[Victim, ...]
     """The pods that must terminate first. Without any, the devices are free now."""
+
+
+class _VictimChoice(NamedTuple):
+    """A placement, and the candidates that must release their devices for it."""
+
+    placed: ReplicaPlacement
+    victims: list[_Candidate]
 
 
 class VictimSelector:
@@ -69,7 +77,7 @@ class VictimSelector:
         """Take the devices of as few replicas as possible. Replicas with pods are only nominated, and keep theirs."""
         candidates = self._list_candidates(state, request)
         selected = self._select_victims(candidates, attempt)
-        if selected is None or self._takes_a_minimum(request, selected[1]):
+        if selected is None or self._takes_a_minimum(request, selected.victims):
             self.unplaced.setdefault(state, attempt)
             return None
         placed, victims = selected
@@ -183,9 +191,7 @@ class VictimSelector:
         only_peers = [other for other in peers if other not in outranked]
         return sort_victims(holders) + _list_exchangeable(request, only_peers)
 
-    def _select_victims(
-        self, candidates: list[_Candidate], attempt: Attempt
-    ) -> tuple[ReplicaPlacement, list[_Candidate]] | None:
+    def _select_victims(self, candidates: list[_Candidate], attempt: Attempt) -> _VictimChoice | None:
         """Return a placement and the candidates that it needs, preferring the first, or None if all are too few."""
 
         def place_without(victims: list[_Candidate]) -> ReplicaPlacement | None:
@@ -207,7 +213,10 @@ class VictimSelector:
 
         # 2. Spare those whose devices the placement does not use, unless it needs their CPU and memory.
         wanted = {(device.node, device.name) for device in placed.devices}
-        in_the_way = [victim for victim in victims if any((d.node, d.name) in wanted for d in victim.devices)]
+        in_the_way = []
+        for victim in victims:
+            if any((device.node, device.name) in wanted for device in victim.devices):
+                in_the_way.append(victim)
         if (smaller := place_without(in_the_way)) is not None:
             placed, victims = smaller, in_the_way
 
@@ -216,7 +225,7 @@ class VictimSelector:
             rest = [victim for victim in victims if victim is not spared]
             if (smaller := place_without(rest)) is not None:
                 placed, victims = smaller, rest
-        return placed, victims
+        return _VictimChoice(placed, victims)
 
     def _release(self, victims: Sequence[_Candidate]) -> Snapshot:
         """Return a trial in which the victims have released their devices."""
