@@ -6,7 +6,6 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.config.transforms.spec import list_transform_files
 from ensemble_runtime.versions.pins import normalize_name
 
 PACKAGES = "packages"
@@ -16,7 +15,8 @@ _MEMBERS = "members"
 def find_wheels(spec: EnsembleSpec) -> dict[str, Path]:
     """Return the wheels by their normalized names. A package runs code, so only files with an opt-in bring some."""
     sources = [member.model for member in spec.members]
-    sources += list_transform_files(spec.transforms).values()
+    for transform in spec.transforms or ():
+        sources += transform.sources.values()
     wheels = {}
     for source in sources:
         may_run_code = source.allow_code or source.allow_pickle
