@@ -251,6 +251,7 @@ def build_request(
         inputs=spec.inputs,
         outputs=spec.combination.to_member_outputs(spec.outputs),
         device=to_runtime_device(device),
+        verification=spec.verification,
     )
 
 

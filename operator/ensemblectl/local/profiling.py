@@ -219,6 +219,7 @@ class Profiler:
             "known": [dump_known_point(point) for point in want.known],
             "peers": [to_runtime_device(other) for other in peers],
             "quick": quick,
+            "verification": spec.verification,
             "turns": math.ceil(len(spec.members) / len(self.devices)),
         }
         with tempfile.TemporaryFile() as file:  # it has no name, so the user's rows cannot be left behind

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model, dtype_of
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda import is_gpu_unavailable, shorten_cuda_message
 from ensemble_runtime.errors import (
@@ -53,7 +54,7 @@ def warm_up(
     *,
     once: bool = False,
 ) -> dict[int, float]:
-    """Run a model on synthetic inputs, check its outputs, and return this thread's CPU seconds by batch size.
+    """Run a model on stored or synthetic rows, check its outputs, and return this thread's CPU seconds by batch size.
 
     Batch sizes 1 and `batch_size` each run twice, because JIT compilers specialize on the second call with a shape.
     With `once`, they run only once.
@@ -66,7 +67,7 @@ def warm_up(
     seconds = dict.fromkeys(sorted({1, batch_size}), math.inf)
     for rows in seconds:
         for value in (1,) if once else (0, 1):
-            batch = [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
+            batch = _make_warm_up_batch(inputs, rows, length, value)
             started = time.thread_time()
             try:
                 results = model.predict(batch)
@@ -83,7 +84,8 @@ def _warm_up_error(
     member: str, inputs: Sequence[TensorSpec], batch: Sequence[Array], error: Exception
 ) -> EnsembleError:
     shapes = ", ".join(f"{spec.name} {list(x.shape)}" for x, spec in zip(batch, inputs, strict=True))
-    found = f"member '{member}': fails on synthetic inputs ({shapes}, batch first): {summarize_error(error)}"
+    source = "the rows of `verification`" if REAL_ROWS.has_inputs(inputs) else "synthetic inputs"
+    found = f"member '{member}': fails on {source} ({shapes}, batch first): {summarize_error(error)}"
     classified = classify_error(error, found)
     if not isinstance(classified, ModelInvalidError):  # other shapes would not help
         return classified
@@ -93,6 +95,12 @@ def _warm_up_error(
     elif any(spec.columns for spec in inputs):
         hint += ", or list a valid row in their `examples`"
     return ModelInvalidError(f"{found}; {hint}")
+
+
+def _make_warm_up_batch(inputs: Sequence[TensorSpec], rows: int, length: int, value: int) -> list[Array]:
+    if REAL_ROWS.has_inputs(inputs):
+        return REAL_ROWS.draw(inputs, rows, length, np.random.default_rng(value))
+    return [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
 
 
 def _constant_rows(spec: TensorSpec, shape: tuple[int, ...], value: int) -> Array:
@@ -111,9 +119,10 @@ def find_working_length(model: Model, inputs: Sequence[TensorSpec], preferred: i
         preferred: The first length to try. It is also returned if none works, so that errors refer to it.
     """
     maximum = max((spec.max_length for spec in inputs if not spec.fixed), default=0)
+    preferred = max(preferred, REAL_ROWS.find_min_length(inputs))
     length, random = preferred, np.random.default_rng(0)
     while maximum:
-        rows = [random_rows(spec, 1, length, random) for spec in inputs]
+        rows = make_batch(inputs, 1, length, random)
         if try_predict(model, rows) is not None:
             return length
         if length >= maximum:
@@ -143,10 +152,22 @@ def random_rows(spec: TensorSpec, rows: int, length: int, random: np.random.Gene
     return values if spec.examples else make_plausible(spec.name, values)
 
 
-def synthetic_inputs(model: Model, inputs: Sequence[TensorSpec], rows: int) -> list[Array]:
-    """Return a synthetic batch for all inputs, at a length that the model accepts."""
-    length, random = find_working_length(model, inputs, _WARM_UP_LENGTH), np.random.default_rng(0)
+def make_batch(inputs: Sequence[TensorSpec], rows: int, length: int, random: np.random.Generator) -> list[Array]:
+    """Return a batch for all inputs: rows of the samples file if there are any, or else `random_rows`."""
+    if REAL_ROWS.has_inputs(inputs):
+        return REAL_ROWS.draw(inputs, rows, length, random)
     return [random_rows(spec, rows, length, random) for spec in inputs]
+
+
+def make_longest_batch(inputs: Sequence[TensorSpec], rows: int, random: np.random.Generator) -> list[Array]:
+    """Return a batch whose variable dimensions have their maximum length."""
+    return make_batch(inputs, rows, max(spec.max_length for spec in inputs), random)
+
+
+def synthetic_inputs(model: Model, inputs: Sequence[TensorSpec], rows: int) -> list[Array]:
+    """Return the result of `make_batch` at a length that the model accepts."""
+    length, random = find_working_length(model, inputs, _WARM_UP_LENGTH), np.random.default_rng(0)
+    return make_batch(inputs, rows, length, random)
 
 
 def make_plausible(name: str, values: Array) -> Array:
@@ -179,7 +200,7 @@ def check_outputs(member: str, results: Sequence[Array], outputs: Sequence[Tenso
             found = ", ".join(map(str, result.shape))
             raise ModelInvalidError(
                 f"member '{member}': output '{spec.name}' has shape [{found}], expected [{expected}] (batch first)"
-                + ("" if spec.fixed else f", variable dimensions from 1 to {spec.max_length}")
+                + ("" if spec.fixed else f", variable dimensions from 0 to {spec.max_length}")
                 + (
                     "; if it has other classes, name them in the member's `classes`"
                     if spec.classes
@@ -276,6 +297,5 @@ def _batch_shape(spec: TensorSpec, rows: int, length: int) -> tuple[int, ...]:
 
 def _matches_spec(shape: tuple[int, ...], spec: TensorSpec) -> bool:
     return len(shape) == len(spec.shape) and all(
-        1 <= found <= spec.max_length if dim == -1 else found == dim
-        for found, dim in zip(shape, spec.shape, strict=True)
+        found <= spec.max_length if dim == -1 else found == dim for found, dim in zip(shape, spec.shape, strict=True)
     )

@@ -9,6 +9,8 @@ from pydantic import Field, model_validator
 from typing_extensions import TypedDict
 
 from ensemble_runtime.config import BatchSize, Device, Member, Name, Schema, TensorSpec
+from ensemble_runtime.config.base import optional
+from ensemble_runtime.config.verification import Verification
 
 
 class KnownSize(Schema):
@@ -35,6 +37,7 @@ class ProfileRequest(Schema):
     quick: bool = Field(False, description="Whether to take one short sample of each size, and only of fast sizes.")
     layers: bool = Field(False, description="Whether a quick profile records the members' layers, as a full one does.")
     data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
+    verification: Verification | None = optional("The samples file, whose rows replace synthetic ones.")
     turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
     background: bool = Field(False, description="Ignored; earlier releases send it.")
     known: tuple[KnownSize, ...] = Field(
@@ -59,6 +62,7 @@ class DeviceRequest(Schema):
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
     outputs: tuple[TensorSpec, ...] = Field(min_length=1)
     device: Device
+    verification: Verification | None = optional("The samples file, whose rows replace synthetic ones.")
 
 
 class CheckRequest(DeviceRequest):

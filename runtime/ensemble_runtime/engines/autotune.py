@@ -23,6 +23,7 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
     synthetic_inputs,
 )
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.comparators import Scale, max_magnitude, subsample_rows
 from ensemble_runtime.compare.outputs import are_outputs_close, measure_scales, relative_difference
@@ -443,7 +444,7 @@ class ModelBenchmark(Benchmark[Model]):
     def _make_batch(self, size: int, length: int, random: np.random.Generator) -> list[Array]:
         if self.make_rows is not None:
             return self.make_rows(size, length, random)
-        return [varied_rows(spec, size, length, random) for spec in self.inputs]
+        return make_varied_batch(self.inputs, size, length, random)
 
 
 UNVERIFIED = "nothing was verified, because the outputs are the same for all synthetic inputs"
@@ -504,12 +505,9 @@ def find_distinct_rows(
     """
     random = np.random.default_rng(0)
     best: DistinctRows | None = None
-    for attempt, scale in enumerate(_SCALES):
+    for attempt, make in enumerate(_list_row_sources(inputs, make_rows, checks_indices=checks_indices)):
         count = 2 + attempt if is_slow else _ROWS << attempt
-        if make_rows is None:
-            rows = _make_scaled_rows(inputs, count, length, random, scale, checks_indices=checks_indices)
-        else:
-            rows = make_rows(count, length, random)
+        rows = make(count, length, random)
         try:
             tried = _run_first_rows(model, rows, max_batch_size)
         except Exception as error:  # the model may reject large values
@@ -523,6 +521,18 @@ def find_distinct_rows(
         if len(kept) >= (2 if is_slow or is_cut_short else _ENOUGH_ROWS):
             break
     return best
+
+
+def _list_row_sources(
+    inputs: Sequence[TensorSpec], make_rows: MakeRows | None, *, checks_indices: bool
+) -> list[MakeRows]:
+    """Return the rows of each attempt. Synthetic ones follow the stored ones, of which there may be only one."""
+    if make_rows is not None:
+        return [make_rows] * len(_SCALES)
+    sources: list[MakeRows] = [partial(REAL_ROWS.draw, inputs)] if REAL_ROWS.has_inputs(inputs) else []
+    for scale in _SCALES:
+        sources.append(partial(_make_scaled_rows, inputs, scale=scale, checks_indices=checks_indices))
+    return sources
 
 
 def _run_first_rows(model: Model, rows: Sequence[Array], max_batch_size: int) -> list[Array]:
@@ -554,6 +564,15 @@ def _make_scaled_rows(
         if scale > 1 and checks_indices and spec.name == "input_ids" and values.dtype in (np.int32, np.int64):
             values[..., :-1] += random.integers(0, _TOKENS_PER_SCALE * scale, values[..., :-1].shape, values.dtype)
     return rows
+
+
+def make_varied_batch(
+    inputs: Sequence[TensorSpec], count: int, length: int, random: np.random.Generator
+) -> list[Array]:
+    """Return rows of the samples file if there are any, or else `varied_rows`."""
+    if REAL_ROWS.has_inputs(inputs):
+        return REAL_ROWS.draw(inputs, count, length, random)
+    return [varied_rows(spec, count, length, random) for spec in inputs]
 
 
 def varied_rows(spec: TensorSpec, count: int, length: int, random: np.random.Generator, scale: float = 1) -> Array:

@@ -16,7 +16,7 @@ from ensemble_runtime.backends.checks import (
     check_outputs,
     exclude_nan_inputs,
     find_non_finite_rows,
-    random_rows,
+    make_longest_batch,
     warm_up,
 )
 from ensemble_runtime.config import TensorSpec
@@ -138,7 +138,10 @@ class BatchAdapter:
     def write_outputs(self, rows: Rows, results: Sequence[Array]) -> NDArray[np.bool_] | None:
         """Write outputs that have already been checked, without sums; see `compute`."""
         for table, values in zip(self.outputs, results, strict=True):
-            table[rows] = values
+            if values.shape[1:] == table.shape[1:]:
+                table[rows] = values
+            else:  # a variable dimension of `SyntheticBatches`
+                table[:, *map(slice, values.shape[1:])][rows] = values
         bad = find_non_finite_rows(results)
         return None if bad is None else exclude_nan_inputs(bad, [table[rows] for table in self.inputs])
 
@@ -178,8 +181,8 @@ class SyntheticBatches:
         if size not in self._warm:
             warm_up(adapter.member, adapter.model, self._inputs, self._outputs, size)
         for row in range(self._filled_rows, size):  # one by one, because generating rows doubles their memory
-            for table, spec in zip(adapter.inputs, self._inputs, strict=True):
-                table[row] = random_rows(spec, 1, spec.max_length, self._random)[0]
+            for table, values in zip(adapter.inputs, make_longest_batch(self._inputs, 1, self._random), strict=True):
+                table[row] = values[0]
         self._filled_rows = max(self._filled_rows, size)
         return slice(0, 1) if size == 1 else self._random.permutation(size)
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from ensemble_runtime.backends.attributes import STANDBY_MODEL_BYTES, read_attributes
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.checks import find_working_length, random_rows, summarize_error
+from ensemble_runtime.backends.checks import find_working_length, make_batch, summarize_error
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
@@ -186,4 +186,4 @@ class _MemberBenchmark(ModelBenchmark):
         """Run the verification shapes, so that a JIT compiler specializes as it did when it was timed."""
         random = np.random.default_rng(0)
         for size, length in () if self.is_slow else self.shapes:
-            result.predict([random_rows(spec, size, length, random) for spec in self.inputs])
+            result.predict(make_batch(self.inputs, size, length, random))

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, cast_output
-from ensemble_runtime.backends.checks import random_rows, summarize_error
+from ensemble_runtime.backends.checks import make_batch, summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.compare.outputs import measure_scales
@@ -134,7 +134,7 @@ class PartitionTarget:
     @cached_property
     def full_batch(self) -> list[Array]:
         """Synthetic inputs for timing."""
-        return [random_rows(spec, self.batch_size, 1, np.random.default_rng(0)) for spec in self.inputs]
+        return make_batch(self.inputs, self.batch_size, 1, np.random.default_rng(0))
 
     def load_whole(self, device: Device) -> OnnxModel:
         return OnnxModel(self.member, self.path, self.inputs, self.outputs, device)

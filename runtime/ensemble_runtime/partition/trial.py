@@ -23,7 +23,7 @@ from ensemble_runtime.backends.checks import (
     classify_error,
     classify_errors,
     is_out_of_memory,
-    random_rows,
+    make_batch,
     summarize_error,
 )
 from ensemble_runtime.backends.onnx.model import OnnxModel
@@ -143,7 +143,7 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
     """
     random = np.random.default_rng(1)
     sizes = [rows] * _FULL_BATCHES + [1] * (rows > 1)  # one row gives different tensor offsets than a full batch
-    batches = [[random_rows(spec, size, 1, random) for spec in inputs] for size in sizes]
+    batches = [make_batch(inputs, size, 1, random) for size in sizes]
     with classify_errors("fails on synthetic inputs", EnsembleError):
         return tuple(ReferenceBatch(batch, whole.predict(batch)) for batch in batches)
 

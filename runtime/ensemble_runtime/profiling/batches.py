@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import classify_error, random_rows, summarize_error
+from ensemble_runtime.backends.checks import classify_error, make_longest_batch, summarize_error
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
 
@@ -35,7 +35,7 @@ def read_sample(path: Path, inputs: int) -> Sample:
 
 
 class VariedBatches(SyntheticBatches):
-    """Batches that rotate through a pool of rows from the sample, or else of synthetic rows."""
+    """Batches that rotate through a pool of rows from the sample, or else from `make_batch`."""
 
     def __init__(
         self,
@@ -101,11 +101,12 @@ class VariedBatches(SyntheticBatches):
         step = max(1, _CHUNK_BYTES // self._row_bytes)
         for start in range(self._filled_rows, rows, step):
             end = min(rows, start + step)
-            for i, (table, spec) in enumerate(zip(self.adapter.inputs, self._inputs, strict=True)):
-                if self._sample and self._is_fixed:
-                    table[start:end] = self._sample[0][i].take(range(start, end), axis=0, mode="wrap")
-                else:
-                    table[start:end] = random_rows(spec, end - start, spec.max_length, self._random)
+            if self._sample and self._is_fixed:
+                batch = [values.take(range(start, end), axis=0, mode="wrap") for values in self._sample[0]]
+            else:
+                batch = make_longest_batch(self._inputs, end - start, self._random)
+            for table, values in zip(self.adapter.inputs, batch, strict=True):
+                table[start:end] = values
         self._filled_rows = max(self._filled_rows, rows)
 
     def _compute_by_shape(self, adapter: BatchAdapter, start: int, size: int) -> None:

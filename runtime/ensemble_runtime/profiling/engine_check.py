@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error, warm_up
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.backends.registry import architecture_hash
 from ensemble_runtime.commands.profiling import EngineCheckRequest
 from ensemble_runtime.config import DeviceKind, Member
@@ -55,6 +56,7 @@ def check_engines(request: EngineCheckRequest, cache: Path) -> Iterator[dict[str
         EnsembleError: The device or a model file is unavailable.
     """
     binding.bind(request.device)
+    REAL_ROWS.fetch(request.verification, cache)
     files = {member.name: fetch_member(member, cache) for member in request.members}
     kinds = ("gpu", "stream") if request.device.kind is DeviceKind.GPU else ("cpu",)
     subjects = [([member], [REFERENCE, *_list_engines(member, kinds)]) for member in request.members]

@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.commands.profiling import Interference, PairsRequest
 from ensemble_runtime.config import Device, DeviceKind, Member
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
@@ -43,6 +44,7 @@ def measure_interference(request: PairsRequest, cache: Path) -> Iterator[Interfe
     if request.device.kind is DeviceKind.SIMULATED:
         raise ManifestError(f"device '{request.device.name}': cannot profile interference on a simulated device")
     members = {member.name: member for member in request.members}
+    REAL_ROWS.fetch(request.verification, cache)
     is_exclusive = _is_exclusive(request.device)
     for one, other in request.pairs:
         pair = [members[one], members[other]]

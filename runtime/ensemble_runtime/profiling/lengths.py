@@ -9,7 +9,8 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.checks import is_out_of_memory, random_rows, summarize_error
+from ensemble_runtime.backends.checks import is_out_of_memory, make_batch, summarize_error
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.commands.profiling import DeviceRequest, MemberLengths
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.binding import bind
@@ -31,6 +32,7 @@ def measure_lengths(request: DeviceRequest, cache: Path) -> Iterator[MemberLengt
         EnsembleError: A member cannot be loaded.
     """
     bind(request.device)
+    REAL_ROWS.fetch(request.verification, cache)
     for member in request.members:
         if all(is_available_locally(source, cache) for source in member.sources):
             found = fetch_member(member, cache)
@@ -66,7 +68,7 @@ def _output_lengths(
     """Return the largest variable dimension of each output for one input row of this length."""
     random = np.random.default_rng(0)
     try:
-        results = model.predict([random_rows(spec, 1, length, random) for spec in inputs])
+        results = model.predict(make_batch(inputs, 1, length, random))
     except Exception:  # warm-up reports this
         return {}
     return {

@@ -19,7 +19,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from ensemble_runtime.backends.checks import classify_errors
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.backends.trees.model import TabularModel
+from ensemble_runtime.compare.requests import Tensors
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
 from ensemble_runtime.config.sizes import has_large_rows, input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
@@ -66,7 +68,7 @@ class MeasuringProcess:
         context: Any = multiprocessing.get_context("fork" if is_forked else "spawn")
         self.pipe, child_pipe = context.Pipe()
         self._process = context.Process(
-            target=_run_work, args=(child_pipe, self.label, device, work, arguments), daemon=True
+            target=_run_work, args=(child_pipe, self.label, device, REAL_ROWS.tensors, work, arguments), daemon=True
         )
         self._process.start()
         self.pid: int = self._process.pid
@@ -112,10 +114,11 @@ def wait_for_messages(processes: Collection[MeasuringProcess], seconds: float | 
 
 
 def _run_work(
-    pipe: Connection, label: str, device: Device, work: Callable[..., None], arguments: Sequence[object]
+    pipe: Connection, label: str, device: Device, rows: Tensors, work: Callable[..., None], arguments: Sequence[object]
 ) -> None:
     os.dup2(2, 1)  # keeps library output out of the records on stdout
     die_with_spawner()
+    REAL_ROWS.tensors = rows  # a spawned process inherits nothing
     try:
         with classify_errors(label, EnsembleError):
             retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower

@@ -1,8 +1,8 @@
 """Profiles members: seconds per batch and peak bytes per cell, for each member, device and batch size.
 
 Each member and device is measured in its own bound process, at increasing batch sizes, on the user's rows or on
-synthetic ones, whose variable dimensions have their maximum length. A batch includes the cell's work: gathering rows,
-and validating and writing outputs. The other CPU sets run the same member meanwhile, so that the profile describes a
+those of `make_batch`, whose variable dimensions have their maximum length. A batch includes the cell's work: gathering
+rows, and checking and writing outputs. The other CPU sets run the same member meanwhile, so the profile describes a
 loaded machine and not an idle one. Members that share a CPU set evict each other's caches, so copies of a small member
 take turns once its memory has been measured.
 
@@ -25,6 +25,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.commands.profile_records import MemberCost, MemberRecord, ProfileIdentity, ProfilingProgress
 from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, ProfileRequest
@@ -141,6 +142,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[MemberRecord | Pro
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))
     total = len(request.members) * len(request.devices) * len(sizes)
     done = 0
+    REAL_ROWS.fetch(request.verification, cache)
     rows = read_sample(request.data, len(request.inputs)) if request.data else ()
     for member in request.members:
         model = fetch_member(member, cache)
@@ -339,6 +341,7 @@ def check(request: CheckRequest, cache: Path) -> Iterator[CheckResult]:
     Raises:
         EnsembleError: A model contradicts the manifest, or does not match its pinned digest.
     """
+    REAL_ROWS.fetch(request.verification, cache)
     for member in request.members:
         is_local = all(is_available_locally(source, cache) for source in member.sources)
         yield {"member": member.name, "checked": is_local and _can_load_and_run(member, request, cache)}

@@ -31,7 +31,7 @@ from ensemble_runtime.backends.base import (
 from ensemble_runtime.backends.checks import (
     classify_errors,
     is_out_of_memory,
-    random_rows,
+    make_batch,
     synthetic_inputs,
 )
 from ensemble_runtime.backends.onnx.arena import ArenaTrimmer
@@ -482,7 +482,7 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         make_batch_dynamic(graph, size)
         dynamic = OnnxModel(*given, any_batch=True, changed=graph)
         random, counts = np.random.default_rng(0), (1, size + 1, 2 * size + 1)
-        batches = ([random_rows(spec, rows, _PROBE_LENGTH, random) for spec in given[2]] for rows in counts)
+        batches = (make_batch(given[2], rows, _PROBE_LENGTH, random) for rows in counts)
         if not any(relative_difference(static.predict(x), dynamic.predict(x), tolerance) > tolerance for x in batches):
             dynamic.runs_file, dynamic.exported_batch = model.runs_file, size
             return dynamic

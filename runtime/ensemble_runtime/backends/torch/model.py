@@ -16,7 +16,7 @@ import torch
 from ensemble_runtime.backends.base import Array, cast_output, match_tensors
 from ensemble_runtime.backends.checks import (
     classify_errors,
-    random_rows,
+    make_batch,
     synthetic_inputs,
     try_predict,
 )
@@ -186,7 +186,7 @@ class TorchModel:
     def protect_inputs(self) -> None:
         """Pass copies from here on if the model mutates its inputs, since other members read the same rows."""
         random = np.random.default_rng(0)
-        batch = [random_rows(spec, 3, 5, random) for spec in self._inputs]
+        batch = make_batch(self._inputs, 3, 5, random)
         before = [values.copy() for values in batch]
         self.predict(batch)
         self._mutates_inputs = not all(map(np.array_equal, batch, before))
@@ -210,7 +210,7 @@ class TorchModel:
     def _can_run(self) -> bool:
         random = np.random.default_rng(0)
         for rows in (1, 2):
-            batch = [random_rows(spec, rows, 32, random) for spec in self._inputs]
+            batch = make_batch(self._inputs, rows, 32, random)
             if try_predict(self, batch) is not None:
                 return True
         return False

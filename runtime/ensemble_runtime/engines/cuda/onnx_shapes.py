@@ -18,7 +18,7 @@ import numpy as np
 from onnx import numpy_helper
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.checks import random_rows
+from ensemble_runtime.backends.checks import make_batch, make_longest_batch
 from ensemble_runtime.backends.onnx.graph import RANDOM_OPS, find_required_nodes, node_subgraphs
 from ensemble_runtime.backends.onnx.model import OnnxModel
 
@@ -40,8 +40,8 @@ def fold_static_shapes(model: OnnxModel) -> Any | None:
         return None
 
     random = np.random.default_rng(0)
-    one_long_row = [random_rows(spec, 1, spec.max_length, random) for spec in model.input_specs]
-    two_short_rows = [random_rows(spec, 2, _SHORT_LENGTH, random) for spec in model.input_specs]
+    one_long_row = make_longest_batch(model.input_specs, 1, random)
+    two_short_rows = make_batch(model.input_specs, 2, _SHORT_LENGTH, random)
     first, second = model.run_graph(_add_outputs(graph, names), names, [one_long_row, two_short_rows])
 
     constants = {}

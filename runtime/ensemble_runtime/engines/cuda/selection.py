@@ -28,8 +28,8 @@ from ensemble_runtime.engines.autotune import (
     Policy,
     autotune,
     find_distinct_rows,
+    make_varied_batch,
     sole_result,
-    varied_rows,
 )
 from ensemble_runtime.engines.base import Candidate
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, allocate_shared_table
@@ -162,8 +162,8 @@ class SyntheticWorkload:
         self.adapter = replace(adapter, inputs=tables, outputs=outputs, sums=sums, shared=None)
         self._outputs = self.adapter.written
         self._device_inputs = DeviceInputs(device_inputs.cuda, tables, is_mirrored=device_inputs.is_mirrored)
-        for table, spec in zip(tables, inputs, strict=True):
-            table[...] = varied_rows(spec, 1, 1, np.random.default_rng(0))
+        for table, row in zip(tables, make_varied_batch(inputs, 1, 1, np.random.default_rng(0)), strict=True):
+            table[...] = row
         with search_convolution_algorithms():
             self.run_model()
         probe = find_distinct_rows(adapter.model, inputs, 1, tolerance, batch_size)

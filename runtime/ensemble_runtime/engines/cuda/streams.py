@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model, Rows
-from ensemble_runtime.backends.checks import random_rows
+from ensemble_runtime.backends.checks import make_batch
 from ensemble_runtime.backends.wrappers import postprocessing_steps, strip_postprocessing
 from ensemble_runtime.compare.comparators import Scale
 from ensemble_runtime.config import IN_FLIGHT, TensorSpec
@@ -364,7 +364,7 @@ class BlockingStreamModel:
         self._model, self._cuda = model, CudaContext()
         self.stream = Stream(self._cuda)
         random = np.random.default_rng(0)
-        examples = {length: [random_rows(spec, 1, length, random) for spec in inputs] for length in sizes}
+        examples = {length: make_batch(inputs, 1, length, random) for length in sizes}
         results = {length: [x.copy() for x in model.predict(example)] for length, example in examples.items()}
         compiler = factory(self.stream)
         sticky_sizes = _share_sticky_sizes(model, compiler)
