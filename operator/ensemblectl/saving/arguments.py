@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pandas
 
+from ensemble_runtime.backends.real_rows import stretch_axes
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES
 from ensemble_runtime.functions.layout import Form, Leaf, Value
@@ -38,6 +39,10 @@ _CATEGORIES_SUFFIX = "categories"
 _MIN_LENGTHS = {1: 1024, 2: 512}
 """The least limit of a row's variable axes, by their number. Every row reserves the memory for it."""
 _MIN_VOLUME_LENGTH = 128
+_MIN_SERIALIZED_BYTES = 2**18
+_LARGE_SERIALIZED_BYTES = 2**24
+_MAX_LENGTH = 2**24
+"""The most that a manifest allows."""
 _MAX_EXAMPLE_WIDTH = 1024
 _EXAMPLE_CHARACTERS = 64
 
@@ -71,7 +76,11 @@ def describe_arguments(definition: Definition, function: int, results: Sequence[
             stem = prefix if len(results[0].leaves) == 1 else f"{prefix}{name}."
             leaves.append(Leaf(form=form, columns=_describe_table(place, stem, values, definition, function)))
         else:
-            _, dtype = find_datatype(place, list(map(to_array, values)))
+            arrays = list(map(to_array, values))
+            merge_shapes(place, map(np.shape, arrays))
+            if not all(each.size for each in arrays):
+                raise SaveError(f"{place}: got an empty array, expected at least one value in each row")
+            _, dtype = find_datatype(place, arrays)
             leaves.append(Leaf(form=form, tensor=prefix + name, dtype=dtype))
     return Value(structure=results[0].structure, leaves=tuple(leaves))
 
@@ -132,7 +141,7 @@ def declare_arguments(
     Args:
         rows: The tensors of each run.
         float_dtype: The dtype to which all its members convert floats, if there is one.
-        needs_examples: Whether its members may reject random floats, with which they would be warmed up.
+        needs_examples: Whether its members may hold fitted encoders, which must also load without the samples file.
     """
     specs = []
     for leaf in layout.leaves:
@@ -149,10 +158,21 @@ def declare_arguments(
                 fields |= {"max_bytes": MAX_PADDED_TEXT_BYTES} if datatype is Datatype.BYTES else {}
             fields["shape"] = merge_shapes(f"'{name}'", (values.shape[1:] for values in arrays))
             is_small = -1 not in fields["shape"] and math.prod(fields["shape"]) <= _MAX_EXAMPLE_WIDTH
-            if is_small and (needs_examples or not fields["datatype"].fractions):
+            if is_small and (needs_examples or (leaf.columns and not fields["datatype"].fractions)):
                 fields["examples"] = _choose_examples(arrays, fields["datatype"])
             specs.append(TensorSpec(**fields, **declare_infinity(arrays)))
     return specs
+
+
+def declare_serialized(name: str, arrays: Sequence[Array]) -> TensorSpec:
+    """Return one tensor of a serialized value, given its row in each run."""
+    largest = max(values.nbytes for values in arrays)
+    # Every row reserves the limit, so a large value gets a smaller margin.
+    limit = max(_MIN_SERIALIZED_BYTES, min(16 * largest, _LARGE_SERIALIZED_BYTES), 2 * largest)
+    *outer, _, width = arrays[0].shape[1:]
+    length = min(round_up(limit) // (width * arrays[0].itemsize), _MAX_LENGTH)
+    datatype, _ = find_datatype(name, arrays)
+    return TensorSpec(name=name, datatype=datatype, shape=(*outer, -1, width), max_length=length)
 
 
 def _measure_column(column: Column, arrays: Sequence[Array]) -> TypedColumn:
@@ -207,11 +227,4 @@ def round_up(size: int) -> int:
 
 def stretch_rows(specs: Sequence[TensorSpec], tensors: Tensors, length: int) -> dict[str, Array]:
     """Return the first row of some tensors, repeated or cut along its variable axes to one length."""
-    stretched = {}
-    for spec in specs:
-        values = tensors[spec.name][:1]
-        for axis, declared in enumerate(spec.shape, start=1):
-            if declared == -1:
-                values = values.take(np.arange(length), axis, mode="wrap")
-        stretched[spec.name] = values
-    return stretched
+    return {spec.name: stretch_axes(spec, tensors[spec.name][:1], length) for spec in specs}

@@ -29,6 +29,9 @@ class Batching:
     """Whether each of its outputs for a single row has a batch axis."""
     is_rowwise: bool
     """Whether, besides, the output for a row does not depend on the other rows."""
+    serializes_output: bool = False
+    has_any_count: bool = False
+    """Whether the first axis of its outputs may have any length, whatever the sample shows."""
 
 
 def predict_tensors(plain: PlainEnsemble, model: Model, layout: Value, tensors: Tensors) -> Flat:

@@ -15,7 +15,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import Form, Leaf, Value
 from ensemble_runtime.functions.values import DEFAULT_RESULT
 from ensemble_runtime.transforms.base import Array
-from ensemblectl.saving.arguments import name_leaves, round_up
+from ensemblectl.saving.arguments import declare_serialized, name_leaves, round_up
 from ensemblectl.saving.columns import find_datatype, merge_shapes
 from ensemblectl.saving.definition import Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
@@ -37,6 +37,8 @@ class MemberOutputs:
     runs_alone: bool
     growth: float | None
     """The limit of its variable input axes, as a multiple of their longest size in these runs; None without any."""
+    has_any_count: bool = False
+    """See `Batching.has_any_count`."""
 
     def list_arrays(self, leaf: int) -> list[Array]:
         """Return one of its arrays in each run, with the batch axis of the pipeline."""
@@ -80,7 +82,11 @@ def declare_outputs(members: Sequence[MemberOutputs], *, is_shared: bool) -> tup
 def _declare_output(
     place: str, name: str, datatype: Datatype, arrays: Sequence[Array], member: MemberOutputs
 ) -> TensorSpec:
+    if member.outputs[0].structure.kind == "serialized":
+        return declare_serialized(name, arrays)
     shape = merge_shapes(place, (values.shape[1:] for values in arrays))
+    if member.has_any_count and shape:
+        shape = (-1, *shape[1:])
     if datatype.fractions and member.model.kind is Kind.TABULAR:  # the libraries can then share a tensor
         datatype = Datatype.FP64
     fields: dict[str, Any] = {"max_bytes": TEXT_BYTES} if datatype is Datatype.BYTES else {}
@@ -89,7 +95,10 @@ def _declare_output(
         longest = max(values.shape[axis] for values in arrays for axis in variable)
         # A length follows that of the input, apart from rounding, or else depends on the values.
         limit = max(_MIN_LENGTH, round_up(4 * longest))
-        fields["max_length"] = limit if member.growth is None else round_up(math.ceil(longest * member.growth))
+        if member.growth is not None:
+            scaled = round_up(math.ceil(longest * member.growth))
+            limit = max(limit, scaled) if len(variable) == 1 and member.is_wrapped else scaled
+        fields["max_length"] = limit
     return TensorSpec(name=name, datatype=datatype, shape=shape, **fields)
 
 

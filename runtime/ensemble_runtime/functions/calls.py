@@ -7,12 +7,19 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.functions.layout import Call, Form, Structure
-from ensemble_runtime.functions.structures import find_form, flatten_arguments, flatten_output, rebuild, to_array
+from ensemble_runtime.functions.structures import (
+    find_form,
+    flatten_arguments,
+    flatten_output,
+    mark_attributes,
+    rebuild,
+    to_array,
+)
 from ensemble_runtime.transforms.base import Array
 
 
-def call_model(model: Any, call: Call, arguments: Any) -> tuple[Structure, list[Array]]:
-    """Return the structure and the arrays of a model's output."""
+def call_model(model: Any, call: Call, arguments: Any, *, keeps_objects: bool = False) -> tuple[Structure, list[Array]]:
+    """Return the structure and the arrays of a model's output; see `flatten_output`."""
     if call.library == "torch":
         import torch
 
@@ -27,7 +34,7 @@ def call_model(model: Any, call: Call, arguments: Any) -> tuple[Structure, list[
         output = model.predict(xgboost.DMatrix(arguments, enable_categorical=True))
     else:
         output = pass_arguments(model, call, arguments)
-    structure, leaves = flatten_output(output)
+    structure, leaves = flatten_output(output, keeps_objects=keeps_objects)
     return structure, [to_array(leaf).copy() for leaf in leaves]  # a model may reuse the memory of its output
 
 
@@ -43,7 +50,10 @@ def _convert_leaves(arguments: Any, call: Call) -> Any:
     """Return the arguments of a network with its own type of tensor, and its own floating-point dtype."""
     structure, leaves = flatten_arguments(arguments)
     converted = []
-    for leaf in leaves:
+    for leaf, is_attribute in zip(leaves, mark_attributes(structure), strict=True):
+        if is_attribute and find_form(leaf) is not Form.TORCH:  # its class relies on the type
+            converted.append(leaf)
+            continue
         is_table = find_form(leaf) in (Form.FRAME, Form.SERIES)
         values = leaf.to_numpy(np.float64, na_value=np.nan) if is_table else to_array(leaf)
         values = np.array(values, call.float_dtype if values.dtype.kind == "f" else None, order="C")

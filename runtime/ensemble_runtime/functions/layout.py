@@ -5,11 +5,13 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Literal
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field
 
 from ensemble_runtime.tables.frame_columns import Column
 
 Scalar = None | bool | int | float | str
+CLASSES_KEY = "classes"
+"""The entry of an archive's pickled objects that holds `Structure.classes`."""
 
 
 class _Stored(BaseModel):
@@ -19,10 +21,18 @@ class _Stored(BaseModel):
 class Structure(_Stored):
     """The containers around the arrays of an argument or an output."""
 
-    kind: Literal["leaf", "constant", "tuple", "namedtuple", "list", "mapping"]
+    kind: Literal["leaf", "constant", "tuple", "namedtuple", "list", "mapping", "object", "serialized"]
+    """An object has its tree in `value`. A serialized value has the three leaves of `serialization.tensors`."""
     children: tuple[Structure, ...] = ()
     keys: tuple[str | int, ...] = ()
     value: Scalar = None
+    classes: tuple[type, ...] = Field((), exclude=True)
+    """Those from which its objects may be created. An archive has them among its pickled objects."""
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether it holds anything but containers, arrays and constants."""
+        return self.kind == "object" or any(child.has_objects for child in self.children)
 
 
 class Form(StrEnum):
@@ -65,6 +75,17 @@ class Value(_Stored):
     def tensors(self) -> tuple[str, ...]:
         """The names of the tensors of all leaves."""
         return tuple(name for leaf in self.leaves for name in leaf.tensors)
+
+    @property
+    def is_serialized(self) -> bool:
+        """Whether each record may have a structure of its own."""
+        return self.structure.kind == "serialized"
+
+    def allow_classes(self, classes: tuple[type, ...]) -> Value:
+        """Return the layout with the classes of its archive."""
+        if not self.is_serialized:
+            return self
+        return self.model_copy(update={"structure": Structure(kind="serialized", classes=classes)})
 
 
 class Record(_Stored):
@@ -114,6 +135,15 @@ class MemberLayout(_Stored):
     wraps_output: bool = False
     """Whether the whole output of one call is one row of the pipeline."""
 
+    @property
+    def is_serialized(self) -> bool:
+        """Whether its arguments or its output are serialized, which only a Python member can handle."""
+        return self.arguments.is_serialized or self.output.is_serialized
+
+    def allow_classes(self, classes: tuple[type, ...]) -> MemberLayout:
+        """Return the layout with the classes of the member's archive, which its arguments may have."""
+        return self.model_copy(update={"arguments": self.arguments.allow_classes(classes)})
+
 
 class EnsembleLayout(_Stored):
     """All that the transform needs besides the functions themselves."""
@@ -125,3 +155,8 @@ class EnsembleLayout(_Stored):
     """Whether the functions take a DataFrame, and not one record."""
     packs_rows: bool = False
     """Whether all rows of an item are one row of the pipeline, so that a model sees them together, and no others."""
+
+    @property
+    def output_classes(self) -> tuple[type, ...]:
+        """The classes that the members' outputs may have."""
+        return tuple(cls for member in self.members for cls in member.output.structure.classes)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections import namedtuple
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.functions.layout import Form, Structure
+from ensemble_runtime.functions.serialization.decoder import decode_tree
+from ensemble_runtime.functions.serialization.encoder import Encoder
+from ensemble_runtime.functions.serialization.tensors import DTYPES, pack_tensors, unpack_tensors
 from ensemble_runtime.transforms.base import Array
 
 _LEAF = Structure(kind="leaf")
@@ -76,54 +80,129 @@ def flatten_arguments(arguments: object) -> tuple[Structure, list[Any]]:
     Raises:
         TypeError: It holds an object that cannot travel to a member.
     """
-    leaves: list[Any] = []
-    return _flatten(arguments, leaves, is_output=False), leaves
+    flattener = _Flattener(is_output=False, keeps_objects=True)
+    return flattener.flatten(arguments), flattener.leaves
 
 
-def flatten_output(output: object) -> tuple[Structure, list[Any]]:
-    """Return the structure and the arrays of a model's output. Other objects, such as a cache, become None."""
-    leaves: list[Any] = []
-    return _flatten(output, leaves, is_output=True), leaves
+def flatten_output(output: object, *, keeps_objects: bool = False) -> tuple[Structure, list[Any]]:
+    """Return the structure and the arrays of a model's output.
+
+    Args:
+        keeps_objects: Whether the output can be serialized. If not, all scalars become arrays, and objects None.
+    """
+    flattener = _Flattener(is_output=True, keeps_objects=keeps_objects)
+    return flattener.flatten(output), flattener.leaves
 
 
-def _flatten(value: Any, leaves: list[Any], *, is_output: bool) -> Structure:
-    is_scalar = isinstance(value, _SCALAR_TYPES)
-    if find_form(value) is not None or (is_scalar and is_output):
-        leaves.append(value)
-        return _LEAF
-    if is_scalar:
-        return Structure(kind="constant", value=value.item() if isinstance(value, np.generic) else value)
-    if dataclasses.is_dataclass(value) and not isinstance(value, Mapping):
-        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    return _flatten_container(value, leaves, is_output=is_output)
+@dataclasses.dataclass
+class _Flattener:
+    is_output: bool
+    keeps_objects: bool
+    leaves: list[Any] = dataclasses.field(default_factory=list)
+
+    def flatten(self, value: Any) -> Structure:
+        if self._is_leaf(value):
+            self.leaves.append(value)
+            return _LEAF
+        scalar = value.item() if isinstance(value, np.generic) else value
+        if scalar is None or isinstance(scalar, _SCALAR_TYPES):
+            return Structure(kind="constant", value=scalar)
+        if dataclasses.is_dataclass(value) and not isinstance(value, Mapping):
+            value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        return self._flatten_container(value)
+
+    def _is_leaf(self, value: Any) -> bool:
+        if isinstance(value, _SCALAR_TYPES):
+            is_numeric = isinstance(value, float | np.number | np.bool_)
+            return self.is_output and (is_numeric or not self.keeps_objects)
+        form = find_form(value)
+        if form is None or not self.keeps_objects:
+            return form is not None
+        if form is Form.FRAME and self.is_output:  # an array would lose the types of its columns
+            return all(dtype.kind in "biuf" for dtype in value.dtypes)
+        if form is Form.TORCH:
+            return str(getattr(value, "layout", None)) == "torch.strided"
+        return form is not Form.LIST or _is_regular_list(value)
+
+    def _flatten_all(self, values: Iterable[Any]) -> tuple[Structure, ...]:
+        return tuple(map(self.flatten, values))
+
+    def _flatten_container(self, value: Any) -> Structure:
+        if isinstance(value, Mapping) and all(isinstance(key, str | int | np.integer) for key in value):
+            return Structure(kind="mapping", keys=tuple(value.keys()), children=self._flatten_all(value.values()))
+        if isinstance(value, tuple) and hasattr(value, "_fields"):
+            return Structure(kind="namedtuple", keys=value._fields, children=self._flatten_all(value))
+        if isinstance(value, tuple | list):
+            return Structure(kind="tuple" if isinstance(value, tuple) else "list", children=self._flatten_all(value))
+        return self._flatten_object(value)
+
+    def _flatten_object(self, value: Any) -> Structure:
+        # The key-value cache of a language model is large, and would prevent its export.
+        is_cache = self.is_output and type(value).__name__.endswith("Cache")
+        if is_cache or not self.keeps_objects:
+            return _NONE
+        encoder = Encoder()
+        try:
+            tree = encoder.encode(value)
+        except TypeError:
+            if self.is_output:  # the combine function may not need it
+                return _NONE
+            raise
+        self.leaves += encoder.arrays
+        children = (_LEAF,) * len(encoder.arrays)
+        classes = tuple(encoder.classes.values())
+        return Structure(kind="object", value=json.dumps(tree), children=children, classes=classes)
 
 
-def _flatten_container(value: Any, leaves: list[Any], *, is_output: bool) -> Structure:
-    def flatten_all(values: Iterable[Any]) -> tuple[Structure, ...]:
-        return tuple(_flatten(child, leaves, is_output=is_output) for child in values)
+def _is_regular_list(values: list[Any]) -> bool:
+    """Return whether an array can hold a list: it is not ragged, and does not mix strings and numbers."""
+    try:
+        kind = np.asarray(values).dtype.kind
+    except (ValueError, TypeError):
+        return False
+    if kind not in "OU":
+        return True
+    return all(cell is None or isinstance(cell, str) for cell in np.array(values, object).flat)
 
-    if isinstance(value, Mapping):
-        return Structure(kind="mapping", keys=tuple(value.keys()), children=flatten_all(value.values()))
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return Structure(kind="namedtuple", keys=value._fields, children=flatten_all(value))
-    if isinstance(value, tuple | list):
-        return Structure(kind="tuple" if isinstance(value, tuple) else "list", children=flatten_all(value))
-    if value is None or is_output:
-        return _NONE
-    raise TypeError(f"got a {type(value).__name__}, expected an array, a tensor, a DataFrame, or a tuple or a mapping")
+
+def serialize(structure: Structure, leaves: Sequence[Any], classes: dict[str, type] | None = None) -> list[Array]:
+    """Return a flattened value as the leaves of a serialized one. `classes` receives those of its objects.
+
+    Raises:
+        TypeError: A leaf holds an object that cannot travel.
+    """
+    encoder = Encoder()
+    tree = encoder.encode((structure.model_dump(exclude_defaults=True), list(leaves)))
+    if classes is not None:
+        encoder.encode(_list_classes(structure))
+        classes.update(encoder.classes)
+    return pack_tensors(tree, list(map(to_array, encoder.arrays)))
+
+
+def _list_classes(structure: Structure) -> list[type]:
+    classes = list(structure.classes)
+    for child in structure.children:
+        classes += _list_classes(child)
+    return classes
 
 
 def rebuild(structure: Structure, leaves: Iterable[Any]) -> Any:
     """Put arrays back into their containers."""
-    return _rebuild(structure, iter(leaves))
+    if structure.kind != "serialized":
+        return _rebuild(structure, iter(leaves), _list_classes(structure))
+    tree, arrays = unpack_tensors(list(leaves))
+    fields, own_leaves = decode_tree(tree, arrays, structure.classes)
+    return _rebuild(Structure.model_validate(fields), iter(own_leaves), structure.classes)
 
 
-def _rebuild(structure: Structure, leaves: Iterator[Any]) -> Any:
+def _rebuild(structure: Structure, leaves: Iterator[Any], classes: Sequence[type]) -> Any:
     if structure.kind == "leaf":
         return next(leaves)
     if structure.kind == "constant":
         return structure.value
-    children = [_rebuild(child, leaves) for child in structure.children]
+    children = [_rebuild(child, leaves, classes) for child in structure.children]
+    if structure.kind == "object":
+        return decode_tree(json.loads(str(structure.value)), children, classes)
     if structure.kind == "mapping":
         return Fields(zip(structure.keys, children, strict=True))
     if structure.kind == "namedtuple":
@@ -132,10 +211,27 @@ def _rebuild(structure: Structure, leaves: Iterator[Any]) -> Any:
     return tuple(children) if structure.kind == "tuple" else children
 
 
+def mark_attributes(structure: Structure) -> list[bool]:
+    """Return for each array whether it is a part of an object."""
+    if structure.kind == "object":
+        return [True] * len(structure.children)
+    marks = [False] if structure.kind == "leaf" else []
+    for child in structure.children:
+        marks += mark_attributes(child)
+    return marks
+
+
+def pad_rows(values: Array, count: int) -> Array:
+    """Repeat the last row up to a count, because every row of the pipeline goes to every member."""
+    return values if len(values) >= count else values.take(np.arange(count), axis=0, mode="clip")
+
+
 def list_leaf_paths(structure: Structure) -> list[tuple[str, ...]]:
     """Return the keys and positions that lead to each array."""
     if structure.kind == "leaf":
         return [()]
+    if structure.kind == "serialized":
+        return [("serialized", name) for name in DTYPES]
     paths = []
     for key, child in zip(structure.keys or range(len(structure.children)), structure.children, strict=True):
         paths += [(str(key), *path) for path in list_leaf_paths(child)]

@@ -14,12 +14,12 @@ from ensemble_runtime.config.transforms.base import ItemSpec, format_member_outp
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import read_archive
-from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout
+from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, FunctionLayout, MemberLayout
 from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.records import Items, select_arguments
 from ensemble_runtime.functions.results import read_results
 from ensemble_runtime.functions.selection import ColumnCopy
-from ensemble_runtime.functions.structures import flatten_arguments, to_array
+from ensemble_runtime.functions.structures import flatten_arguments, pad_rows, serialize, to_array
 from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
 from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.transforms.base import (
@@ -64,8 +64,7 @@ class _Functions(Transform[FunctionsOptions]):
         self._combine = objects["combine"]
         self._copies = [ColumnCopy.find(self.layout.record, function) for function in self.layout.functions]
         self._row_specs = {spec.name: spec for spec in context.parts.inputs}
-        self._needs_single_rows = any(member.runs_alone for member in self.layout.members)
-        """Without `packs_rows`, such a member could not see the rows of an item together, as it does in Python."""
+        self._classes = objects.get(CLASSES_KEY, ())
         self._lock = threading.Lock()
         """Code from a notebook has never run in several threads, and a fast tokenizer cannot."""
         missing = [member.member for member in self.layout.members if member.member not in context.members]
@@ -82,7 +81,7 @@ class _Functions(Transform[FunctionsOptions]):
         return item | {name: item[name].astype(object) for name in unpadded}
 
     def make_rows(self, items: Items) -> dict[str, Array]:
-        """Run each preprocessing function once, and return the inputs of all members."""
+        """Run each preprocessing function once, and return the inputs of all members, each with its own rows."""
         rows: dict[str, Array] = {}
         for layout, function, copy in zip(self.layout.functions, self._preprocess, self._copies, strict=True):
             copied = None if copy is None else copy.apply(items.tensors)
@@ -94,19 +93,23 @@ class _Functions(Transform[FunctionsOptions]):
             else:
                 arguments = select_arguments(items.make_frame(), layout.selection)
             rows |= _encode_arguments(layout, arguments)
-        counts = {name: len(np.atleast_1d(values)) for name, values in rows.items()}
-        if len(set(counts.values())) > 1:
-            listed = ", ".join(f"{count} of '{name}'" for name, count in counts.items())
-            raise TransformError(f"the members get different numbers of rows for one item: {listed}")
-        if not any(counts.values()):
-            raise InvalidItemError("the preprocessing returned no rows for this item")
         if self.layout.packs_rows:
             rows = {name: values[np.newaxis] for name, values in rows.items()}
-        elif self._needs_single_rows and count_rows(rows) > items.count:
-            raise TransformError(f"the preprocessing returned several rows, unlike for the sample; {_SAVE_AGAIN}")
+        for member in self.layout.members:
+            self._check_row_count(member, rows, items.count)
         for name, values in rows.items():
             _check_shape("the preprocessing", values.shape[1:], self._row_specs[name])
         return rows
+
+    def _check_row_count(self, member: MemberLayout, rows: Tensors, records: int) -> None:
+        counts = {len(np.atleast_1d(rows[name])) for name in member.arguments.tensors}
+        if counts == {0}:
+            raise InvalidItemError("the preprocessing returned no rows for this item")
+        # Without `packs_rows`, a member that runs alone could not see the rows of an item together.
+        needs_single_rows = member.runs_alone or self.layout.takes_frames
+        if len(counts) > 1 or (needs_single_rows and counts != {records}):
+            listed = " and ".join(map(str, sorted(counts)))
+            raise TransformError(f"member '{member.name}' gets {listed} rows, unlike for the sample; {_SAVE_AGAIN}")
 
     def make_results(self, items: Items, outputs: Tensors) -> dict[str, Array]:
         """Run the combine function on the outputs of the items' rows. The results have a batch axis."""
@@ -114,7 +117,7 @@ class _Functions(Transform[FunctionsOptions]):
         for member in self.layout.members:
             tensors = {name: outputs[format_member_output(name, member.member)] for name in member.output.tensors}
             by_member[member.name] = decode_value(
-                member.output, take_row(tensors, 0) if member.wraps_output else tensors
+                member.output.allow_classes(self._classes), take_row(tensors, 0) if member.wraps_output else tensors
             )
         named = name_results(self._call("combine", self._combine, by_member, self._make_argument(items)))
         results = {}
@@ -146,7 +149,9 @@ class _Functions(Transform[FunctionsOptions]):
 def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:
     try:
         structure, leaves = flatten_arguments(arguments)
-        if structure != layout.arguments.structure:
+        if layout.arguments.is_serialized:
+            leaves = [values[np.newaxis] for values in serialize(structure, leaves)]
+        elif structure != layout.arguments.structure:
             raise TypeError("got other keys or constants than for the sample")
         return encode_leaves(layout.arguments, leaves)
     except TypeError as error:
@@ -223,8 +228,9 @@ class _ItemFunctions(_Functions):
         if self._combine is not None:
             return _RowsOfItem(self, items, rows)
         items.close()
-        if count_rows(rows) > 1:
-            raise TransformError(f"the preprocessing returned {count_rows(rows)} rows, which needs a combine function")
+        count = max(map(len, rows.values()))
+        if count > 1:
+            raise TransformError(f"the preprocessing returned {count} rows, which needs a combine function")
         return OnePart(take_row(rows, 0))
 
 
@@ -232,10 +238,11 @@ class _RowsOfItem(Split):
     """Collects the members' outputs for all rows of one record."""
 
     def __init__(self, functions: _Functions, items: Items, rows: Tensors) -> None:
-        self.count = count_rows(rows)
+        self._counts = {name: len(values) for name, values in rows.items()}
+        self.count = max(self._counts.values())
         self._functions = functions
         self._items = items
-        self._rows = rows
+        self._rows = {name: pad_rows(values, self.count) for name, values in rows.items()}
         self._outputs: dict[int, Tensors] = {}
 
     def parts(self) -> Iterator[Part]:
@@ -250,9 +257,10 @@ class _RowsOfItem(Split):
         by_row = [self._outputs[row] for row in range(self.count)]
         outputs = {}
         for member in self._functions.layout.members:
+            own_rows = by_row[: self._counts[member.arguments.tensors[0]]]
             for tensor in member.output.tensors:
                 name = format_member_output(tensor, member.member)
-                outputs[name] = np.stack([row[name] for row in by_row])
+                outputs[name] = np.stack([row[name] for row in own_rows])
         try:
             return take_row(self._functions.make_results(self._items, outputs), 0)
         finally:
