@@ -26,6 +26,7 @@ from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.manifests.transforms import is_profiled_on_samples
 from ensemble_operator.planner.variants.partitioning import pair_type
 from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import dump_known_point, parse_layers, parse_point, parse_transform_facts
@@ -82,6 +83,8 @@ DEADLINE_SECONDS = 3600
 """The time limit of a pod. Points measured before it expires are kept."""
 GPU_PROFILER_BYTES = GPU_CELL_BYTES + TORCH_BYTES
 """The host memory that a pod requests for profiling on a GPU."""
+FIRST_RELEASE_WITH_SAMPLES = 7
+"""Earlier runtimes reject a profiling request with `verification`."""
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
 """The minimum for profiling. A smaller quota rejects the pod."""
@@ -116,12 +119,15 @@ def build_profiling_objects(
     name = make_profiling_name(key, hash_profiling_inputs(ensemble.spec, member))
     common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
     is_claimed = device.driver is not None
+    reads_samples = second is None and settings.runtime_release >= FIRST_RELEASE_WITH_SAMPLES
+    samples = model_volumes.list_samples_to_fetch(ensemble.spec) if reads_samples else []
+    sources = [*member.sources, *(file.model for file in samples)]
     # Without a Secret, the container downloads the files itself.
-    is_private = any(source.secret_name for source in member.sources)
+    is_private = any(source.secret_name for source in sources)
     fields = {field: getattr(member, field) for field in (*_MODEL_FIELDS, "name", "precision", "prepare")}
     pinned = Member(model=_pin_model(member, digest), **fields)
     files = Member(name=member.name, model=pinned.model, prepare=member.prepare)
-    fetches = model_volumes.plan_fetch_steps([files] if is_private else [], unpinned=True)
+    fetches = model_volumes.plan_fetch_steps([files, *samples] if is_private else [], unpinned=True)
     options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
     workload = Workload(
         node=device.node,
@@ -132,7 +138,7 @@ def build_profiling_objects(
         image=settings.image(ensemble, [device]),
         command=["profile" if second is None else "partition", *options, f"{CONFIG_FOLDER}/{REQUEST_FILE}"],
         config_map=name,
-        claims=model_volumes.list_claims(member.sources),
+        claims=model_volumes.list_claims(sources),
         fetches=fetches,
         pins=PINS_FILE,
         claim_template=name if is_claimed else None,
@@ -156,6 +162,9 @@ def build_profiling_objects(
             _dump_tensor(tensor) for tensor in ensemble.spec.combination.to_member_outputs(ensemble.spec.outputs)
         ]
         request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
+        verification = model_volumes.resolve_verification_in_pod(ensemble.spec.verification)
+        if reads_samples and verification is not None:
+            request["verification"] = dump_without_defaults(verification)
         if can_be_fused(ensemble.spec, member, device.kind):
             request |= {"folds": True, **({"known": [dump_known_point(point) for point in known]} if known else {})}
     else:
@@ -178,6 +187,8 @@ def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
     )
     if rule_traits(spec.combination.rule).pads_members:  # a narrower member fails under any other rule
         fields["padsMembers"] = True
+    if spec.verification is not None and is_profiled_on_samples(spec):  # other members can do without
+        fields["verification"] = dump_without_defaults(spec.verification)
     if member_fields := dump_without_defaults(member, include=_MODEL_FIELDS):
         fields["member"] = member_fields
     return hash_json([*map(dump_without_defaults, member.sources), fields], 8)

@@ -21,7 +21,7 @@ from ensemble_runtime.compare.samples import SampleBatch, Samples, decode_sample
 from ensemble_runtime.config import Member, Precision, RuntimeConfig
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member, list_compactable_outputs
-from ensemble_runtime.engines.autotune import varied_rows
+from ensemble_runtime.engines.autotune import make_varied_batch
 from ensemble_runtime.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.members.expectations import (
     Batch,
@@ -123,7 +123,7 @@ class CpuComparison:
         count = max(1, min(_MAX_ROWS, _MAX_BYTES // max(1, row_bytes)))
         random = np.random.default_rng(0)
         length = find_working_length(reference, config.inputs, _LENGTH)
-        return [varied_rows(spec, count, length, random) for spec in config.inputs]
+        return make_varied_batch(config.inputs, count, length, random)
 
     def _record_batch(self, member: Member, reference: Model, batch: Batch) -> SampleBatch:
         config = self._config

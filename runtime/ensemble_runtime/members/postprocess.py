@@ -11,7 +11,7 @@ from itertools import zip_longest
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import find_working_length, random_rows, try_predict
+from ensemble_runtime.backends.checks import find_working_length, make_batch, try_predict
 from ensemble_runtime.backends.wrappers import PostprocessedModel
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.outputs import source_index
@@ -230,7 +230,7 @@ def _probe(model: Model, inputs: Sequence[TensorSpec]) -> list[Array] | None:
     """Return the model's results for synthetic rows, or None if it fails, which the warm-up reports."""
     random = np.random.default_rng(3)
     length = find_working_length(model, inputs, _PROBE_LENGTH)
-    return try_predict(model, [random_rows(spec, _PROBE_ROWS, length, random) for spec in inputs])
+    return try_predict(model, make_batch(inputs, _PROBE_ROWS, length, random))
 
 
 def _check_probabilities(spec: TensorSpec, member: Member, sample: Array, *, are_logits: bool) -> None:

@@ -17,8 +17,8 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import (
     find_working_length,
     is_out_of_memory,
+    make_batch,
     make_plausible,
-    random_rows,
     try_predict,
     warm_up,
 )
@@ -137,7 +137,7 @@ def _read_compute_time(device: Device) -> float:
 def _time_rows(model: Model, inputs: Sequence[TensorSpec], device: Device, rows: int) -> float | None:
     """Return the seconds of one batch, or None if the model does not return a result for each of its rows."""
     random = np.random.default_rng(1)
-    batch = [random_rows(spec, rows, _PROBE_LENGTH, random) for spec in inputs]
+    batch = make_batch(inputs, rows, _PROBE_LENGTH, random)
     started = _read_compute_time(device)
     outputs = try_predict(model, batch)
     seconds = _read_compute_time(device) - started
@@ -165,7 +165,7 @@ def _is_too_slow_to_batch(model: Model, inputs: Sequence[TensorSpec], device: De
 
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
     random, length = np.random.default_rng(1), find_working_length(model, inputs, _PROBE_LENGTH)
-    row, other = ([random_rows(spec, 1, length, random) for spec in inputs] for _ in range(2))
+    row, other = (make_batch(inputs, 1, length, random) for _ in range(2))
     started = _read_compute_time(device)
     alone = try_predict(model, row)
     if alone is None:
@@ -344,7 +344,7 @@ def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
 
 def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
     random = np.random.default_rng(0)
-    return try_predict(model, [random_rows(spec, 1, length, random) for spec in inputs]) is not None
+    return try_predict(model, make_batch(inputs, 1, length, random)) is not None
 
 
 def check_device(

@@ -12,6 +12,7 @@ from functools import partial
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
@@ -19,6 +20,7 @@ from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DE
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.config.updates import list_postponable_members
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
 from ensemble_runtime.devices.resources import limit_device, limit_torch, trim_heap
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums
@@ -75,6 +77,7 @@ def create_instance(
         EnsembleError: A model cannot be loaded, or does not match the manifest.
         VerificationError: A member returns wrong outputs even without its engines and without TF32.
     """
+    REAL_ROWS.load(models.get(SAMPLES_KEY))
     uploads = beside.uploads if isinstance(beside, GpuInstance) else None
     instance = _load_instance(arena, cells, device, models, doorbells, uploads)
     cpu = CpuComparison(arena.config)

@@ -7,9 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_pod_configs, build_replica_objects
 from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
+from ensemble_runtime.commands.profiling import ProfileRequest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.verification import hash_member
@@ -93,6 +95,19 @@ def test_saved_functions_are_profiled_on_the_samples_if_the_runtime_can(release,
 
     assert ("verification" in json.loads(config_map["data"]["request.json"])) == gets_samples
     assert ('"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))) == gets_samples
+
+
+@pytest.mark.parametrize(("release", "gets_samples"), [(6, False), (7, True)])
+def test_members_are_profiled_on_the_samples_if_the_runtime_can(release, gets_samples):
+    settings = replace(SETTINGS, runtime_release=release)
+    ensemble = make_saved_ensemble()
+
+    config_map, pod = build_profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0", "a"), settings)
+
+    request = ProfileRequest.model_validate_json(config_map["data"]["request.json"])
+    assert (request.verification is not None) == gets_samples
+    assert ('"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))) == gets_samples
+    assert "secretRef" not in json.dumps(pod["spec"]["containers"])
 
 
 def test_head_has_the_digests_of_the_manifests_rule_and_transforms():
