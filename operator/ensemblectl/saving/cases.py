@@ -11,6 +11,7 @@ import numpy as np
 
 from ensemble_runtime.compare.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.functions.structures import pad_rows
 from ensemble_runtime.functions.values import encode_leaves
 from ensemble_runtime.transforms.base import Array, Tensors, slice_rows
 from ensemble_runtime.transforms.chain import count_rows
@@ -109,7 +110,8 @@ def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Ten
     rows = conform_tensors("save", rows, map(ItemSpec.from_tensor, signature.inputs), count_rows(rows))
     if rule is None:
         results = _stack_results(run.results, signature.results or ())
-        outputs = _name_own_outputs(signature, run)
+        own_outputs = _name_own_outputs(signature, run)
+        outputs = {name: pad_rows(values, count_rows(rows)) for name, values in own_outputs.items()}
     else:
         results = rule.compute_results(signature.members, run.outputs)
         outputs = {**results, **_name_rule_inputs(signature, rule, run)}

@@ -82,6 +82,8 @@ def _describe_member(
     allows_fusion = rule is None and "columns" in fields  # see `Member.can_fuse`
     if len(layout.output.tensors) < len(signature.outputs) or allows_fusion:
         fields["returns"] = layout.output.tensors
+    if layout.is_serialized or signature.members[index].has_any_count:  # the rows of a batch need equal shapes
+        fields["batch_sizes"] = (1,)
     if rule is not None:
         fields["weight"] = rule.weights[index]
         fields["predictions"] = Predictions.LOGITS if layout.name in rule.logits else None

@@ -38,9 +38,15 @@ class Flat:
         return rebuild(self.structure, map(copy_leaf, self.leaves))
 
     @property
+    def has_rows(self) -> bool:
+        """Whether it consists of arrays whose first axes have one length, which is not 0."""
+        counts = {np.shape(leaf)[:1] for leaf in self.leaves}
+        return len(counts) == 1 and counts.isdisjoint({(), (0,)}) and not self.structure.has_objects
+
+    @property
     def rows(self) -> int:
-        """The number of rows of a model's arguments."""
-        return int(np.shape(self.leaves[0])[0])
+        """The number of rows of a model's arguments. Without a batch axis, they are one row."""
+        return int(np.shape(self.leaves[0])[0]) if self.has_rows else 1
 
     def take_rows(self, rows: Sequence[int]) -> Flat:
         """Return some rows of each leaf."""
@@ -67,8 +73,13 @@ class Run:
 
     @property
     def rows(self) -> int:
-        """The number of rows that each member has received."""
-        return self.arguments[0].rows
+        """The most rows that a member has received."""
+        return max(flat.rows for flat in self.arguments)
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether all arguments have a batch axis."""
+        return all(flat.has_rows for flat in self.arguments)
 
     @property
     def size(self) -> int:
@@ -117,11 +128,18 @@ class PlainEnsemble:
         """The calling convention of each member that has run."""
         self.prober = Prober()
         """Every call on a synthetic input goes through it."""
+        self.has_free_outputs = definition.combine is not None and not definition.is_batched
+        """Whether a member may return any structure. A rule and a batched function need rows."""
+        self._has_only_rows = True
+        """Whether all arguments have had a batch axis for the records of `data`."""
 
     def run(self, sample: Sample) -> Run:
         """Run the whole ensemble. Unless the functions are batched, the sample has one record."""
         arguments = self.preprocess(sample)
         outputs = {model.name: self.predict(model, arguments[model.function]) for model in self.definition.models}
+        if self.definition.combine is None and not self.definition.is_batched:
+            for model in self.definition.models:
+                _check_single_row(model, arguments[model.function], outputs[model.name])
         return Run(sample, arguments, outputs, self.combine(sample, outputs))
 
     def run_timed(self, sample: Sample) -> Run:
@@ -129,11 +147,14 @@ class PlainEnsemble:
         started = time.monotonic()
         run = self.run(sample)
         self.prober.slowest_seconds = max(self.prober.slowest_seconds, time.monotonic() - started)
+        self._has_only_rows &= run.has_rows
         return run
 
     def try_change(self, sample: Sample, changes: Mapping[Any, Any]) -> Run | None:
         """Run the first record with some other values, and return None if the code does not accept them."""
-        return self.prober.attempt(lambda: self.run(sample.change_first(changes)))
+        run = self.prober.attempt(lambda: self.run(sample.change_first(changes)))
+        has_lost_batch_axis = run is not None and self._has_only_rows and not run.has_rows
+        return None if has_lost_batch_axis else run
 
     def preprocess(self, sample: Sample) -> list[Flat]:
         """Return the result of each preprocessing function."""
@@ -152,17 +173,24 @@ class PlainEnsemble:
             else:
                 value = function.function(self._make_argument(sample))
         flat = _flatten(subject, value)
-        _check_leaf_rows(subject, flat)
+        if self.definition.is_batched and not flat.has_rows:
+            raise SaveError(
+                f"{subject}: with batched=True, expected arrays or tables with one row for each record; for any other "
+                "result, write the functions for one record, and omit `batched`"
+            )
         return flat
 
     def predict(self, model: Model, arguments: Flat) -> Flat:
         """Return one member's output."""
-        value = arguments.copy_value()
+        with _running(f"member '{model.name}'"):
+            value = arguments.copy_value()
         if model.name not in self.calls:
             self.calls[model.name] = model.choose_call(value)
         with _running(f"member '{model.name}'"):
-            structure, arrays = call_model(model.model, self.calls[model.name], value)
-        if not arrays:
+            structure, arrays = call_model(
+                model.model, self.calls[model.name], value, keeps_objects=self.has_free_outputs
+            )
+        if not arrays and not self.has_free_outputs:
             raise SaveError(f"member '{model.name}' returns no array or tensor")
         return Flat(structure, arrays)
 
@@ -200,13 +228,6 @@ class PlainEnsemble:
         counts = set(rows.values())
         if self.definition.is_batched and counts != {records}:
             raise SaveError(f"with batched=True, a function returns one row for each of its {records}; got {listed}")
-        if len(counts) > 1:
-            raise SaveError(f"the members get different numbers of rows for one item: {listed}; make them equal")
-        if self.definition.combine is None and counts != {records}:
-            raise SaveError(
-                f"a rule combines members and not rows, but one item has several: {listed}; pass `combine` with a "
-                "function that merges them, or give a single row a batch axis with `x[None]`"
-            )
 
 
 def _flatten(subject: str, value: Any) -> Flat:
@@ -218,10 +239,11 @@ def _flatten(subject: str, value: Any) -> Flat:
     return Flat(structure, [copy_leaf(leaf) for leaf in leaves])  # the function may reuse a buffer
 
 
-def _check_leaf_rows(subject: str, flat: Flat) -> None:
-    counts = {np.shape(leaf)[0] if np.ndim(leaf) else 0 for leaf in flat.leaves}
-    if len(counts) != 1 or 0 in counts:
+def _check_single_row(model: Model, arguments: Flat, output: Flat) -> None:
+    """Reject several rows for a rule. The first axis of the arguments may also be that of channels or nodes."""
+    has_same_rows = output.has_rows and output.rows == arguments.rows
+    if arguments.rows > 1 and has_same_rows:
         raise SaveError(
-            f"{subject}: got arrays with {sorted(counts)} rows, expected the same number in all, and at least one; "
-            "give a single row a batch axis with `x[None]`, and put a text into a list"
+            f"a rule combines members and not rows, but '{model.name}' gets {arguments.rows} for one item; pass "
+            "`combine` with a function that merges them, or give a single row a batch axis with `x[None]`"
         )

@@ -22,7 +22,7 @@ from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.functions.archive import write_archive
-from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.functions.layout import CLASSES_KEY, Record
 from ensemble_runtime.tables.frames import find_time_zone
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
@@ -58,6 +58,7 @@ from ensemblectl.saving.settings.edits import Tree
 from ensemblectl.saving.settings.merge import merge_settings
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
+from ensemblectl.saving.unbatched.limits import describe_serialized_limits, list_serialized_tensors
 from ensemblectl.saving.writers.stored import StoredMember
 from ensemblectl.verify.report import describe_flips
 
@@ -324,7 +325,11 @@ class _Writer:
     def _write_functions(self, warnings: list[str]) -> dict[str, Any]:
         definition = self.plain.definition
         layout = self.signature.layout
-        objects = {"preprocess": [each.function for each in definition.functions], "combine": definition.combine}
+        objects = {
+            "preprocess": [each.function for each in definition.functions],
+            "combine": definition.combine,
+            CLASSES_KEY: layout.output_classes,
+        }
         needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)
         needs_pandas |= any(column.is_pandas_timestamp or find_time_zone(column) for column in layout.record.columns)
         pickled = pickle_objects(
@@ -344,10 +349,12 @@ class _Writer:
 
 def _list_limits(signature: Signature) -> list[str]:
     """Describe the limits that a later record may exceed, and the values that it may lose."""
-    warnings = []
+    warnings = describe_serialized_limits(signature.layout, "inputs", signature.inputs)
+    warnings += describe_serialized_limits(signature.layout, "outputs", signature.outputs)
+    explained = signature.truncated_inputs | list_serialized_tensors(signature.layout)
     for limit in sorted({spec.max_length for spec in signature.inputs if not spec.fixed}):
         names = [spec.name for spec in signature.inputs if not spec.fixed and spec.max_length == limit]
-        if not set(names) <= signature.truncated_inputs:
+        if not set(names) <= explained:
             warnings.append(f"{format_names(names)}: a member's input may be up to {limit:,} long; see `maxLength`")
     columns = signature.layout.record.columns
     closed = [str(each.name) for each in columns if each.categories is not None and not each.extends_categories]

@@ -6,29 +6,25 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
-
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.errors import DataError
 from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
-from ensemble_runtime.functions.values import encode_leaves
-from ensemble_runtime.transforms.base import Array, Tensors, take_row
+from ensemble_runtime.transforms.base import Tensors, take_row
 from ensemblectl.saving.arguments import (
     choose_length_limit,
     declare_arguments,
-    describe_arguments,
+    declare_serialized,
     measure_length,
     stretch_rows,
 )
-from ensemblectl.saving.definition import Definition
-from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.members import Batching, find_max_length, predict_tensors, probe_batching
+from ensemblectl.saving.members import find_max_length, predict_tensors
 from ensemblectl.saving.outputs import MemberOutputs, declare_outputs, declare_results
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import Probes
 from ensemblectl.saving.sample import add_category_examples, declare_record
+from ensemblectl.saving.unbatched.arrangement import arrange_runs
+from ensemblectl.saving.unbatched.limits import allow_any_count
 
 
 @dataclass(frozen=True)
@@ -101,13 +97,12 @@ class _Inputs:
 
 def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probes: Probes) -> Signature:
     definition = plain.definition
-    runs = [*verified, *probes.resized]
-    arguments = _describe_functions(definition, runs)
-    rows = [_encode_arguments(arguments, run) for run in runs]
-    batchings = [probe_batching(plain, model, arguments[model.function], rows) for model in definition.models]
-    packs_rows = _needs_packing(definition, batchings, runs)
-    if packs_rows:
-        rows = list(map(_pack_rows, rows))
+    plain_runs = [*verified, *probes.resized]
+    arrangement = arrange_runs(plain, plain_runs, len(verified) - len(probes.missing))
+    runs = arrangement.runs
+    arguments = arrangement.arguments
+    rows = arrangement.rows
+    packs_rows = arrangement.packs_rows
 
     inputs = []
     specs: list[TensorSpec] = []
@@ -118,17 +113,14 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
         if inputs[-1].is_truncated:
             truncated.update(layout.tensors)
 
-    members = []
-    for model, batching in zip(definition.models, batchings, strict=True):
-        own_outputs = [run.outputs[model.name] for run in runs]
-        is_wrapped = packs_rows or not batching.has_batch_axis
-        runs_alone = packs_rows or not batching.is_rowwise
-        members.append(MemberOutputs(model, own_outputs, is_wrapped, runs_alone, inputs[model.function].growth))
+    members = [arrangement.describe_member(model, inputs[model.function].growth) for model in definition.models]
     outputs, output_layouts = declare_outputs(members, is_shared=definition.combine is None)
 
     ensemble = _build_layout(plain, record, arguments, members, output_layouts, packs_rows)
     results = declare_results([result for run in runs for result in run.results]) if definition.combine else None
-    items = _declare_items(record, runs, probes)
+    items = _declare_items(record, plain_runs, probes)
+    if results is not None and arrangement.has_any_counts:
+        results = list(map(allow_any_count, results))
     return Signature(ensemble, items, specs, outputs, results, runs, len(verified), rows, members, truncated)
 
 
@@ -139,21 +131,12 @@ def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[
     return [add_category_examples(spec, unchanged) for spec in declare_record(record, [run.sample for run in runs])]
 
 
-def _describe_functions(definition: Definition, runs: Sequence[Run]) -> list[Value]:
-    layouts = []
-    for index in range(len(definition.functions)):
-        layouts.append(describe_arguments(definition, index, [run.arguments[index] for run in runs]))
-    return layouts
-
-
-def _pack_rows(tensors: Tensors) -> Tensors:
-    return {name: values[np.newaxis] for name, values in tensors.items()}
-
-
 def _limit_inputs(
     plain: PlainEnsemble, function: int, layout: Value, rows: Sequence[Tensors], probes: Probes, packs_rows: bool
 ) -> _Inputs:
     """Declare a function's tensors, with the limit of their variable axes."""
+    if layout.is_serialized:
+        return _Inputs([declare_serialized(name, [tensors[name] for tensors in rows]) for name in layout.tensors])
     specs = _declare_inputs(plain, function, layout, rows)
     lengths = [measure_length(specs, tensors) for tensors in rows]
     longest = max(lengths)
@@ -203,27 +186,6 @@ def _build_layout(
         takes_frames=plain.definition.is_batched,
         packs_rows=packs_rows,
     )
-
-
-def _encode_arguments(layouts: Sequence[Value], run: Run) -> Tensors:
-    tensors: dict[str, Array] = {}
-    for layout, flat in zip(layouts, run.arguments, strict=True):
-        try:
-            tensors |= encode_leaves(layout, flat.leaves)
-        except (DataError, TypeError, ValueError) as error:
-            raise SaveError(f"the result of the preprocessing cannot travel to a member: {error}") from error
-    return tensors
-
-
-def _needs_packing(definition: Definition, batchings: Sequence[Batching], runs: Sequence[Run]) -> bool:
-    """Return whether some model must see all rows of an item together, and no other rows."""
-    irregular = [model.name for model, own in zip(definition.models, batchings, strict=True) if not own.is_rowwise]
-    if irregular and definition.is_batched and definition.combine is not None:
-        raise SaveError(
-            f"member '{irregular[0]}' does not return one independent row for each row, which batched=True needs; "
-            "write the functions for one record, and omit `batched`"
-        )
-    return bool(irregular) and any(run.rows > len(run.sample.records) for run in runs)
 
 
 def _declare_inputs(plain: PlainEnsemble, function: int, layout: Value, rows: Sequence[Tensors]) -> list[TensorSpec]:

@@ -14,6 +14,7 @@ from ensemble_runtime.config.formats import SAVED_TORCH_CLASS
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.archive import write_archive
 from ensemble_runtime.functions.keras_models import PicklableKerasModel
+from ensemble_runtime.functions.layout import CLASSES_KEY
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
@@ -79,6 +80,9 @@ def _is_torch_code(model: Model) -> bool:
 
 
 def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
+    if task.layout.is_serialized:
+        part = "arguments or its output do" if task.layout.arguments.is_serialized else "output does"
+        raise UnsuitableError(f"it is called for one record at a time, because its {part} not fit rows of tensors")
     if task.model.kind is Kind.TORCH:
         from ensemblectl.saving.writers import networks  # it imports torch
 
@@ -110,7 +114,8 @@ def _make_task(signature: Signature, outputs: Sequence[TensorSpec], index: int, 
         examples.append(Example(_conform(rows, inputs), [own[run] for own in arrays]))
     own_outputs = [by_name[name] for name in layout.output.tensors]
     task = Task(member.model, layout, inputs, own_outputs, examples, folder, prober)
-    return replace(task, examples=_choose_network_examples(task, signature)) if member.model.is_network else task
+    may_be_exported = member.model.is_network and not layout.is_serialized
+    return replace(task, examples=_choose_network_examples(task, signature)) if may_be_exported else task
 
 
 def _conform(rows: Tensors, inputs: Sequence[TensorSpec]) -> Tensors:
@@ -136,7 +141,8 @@ def _write_python_member(task: Task) -> StoredMember:
     if task.model.kind is Kind.KERAS:
         model = PicklableKerasModel(task.model.keras, model)
         prelude = f"import os\n\nos.environ['KERAS_BACKEND'] = {task.model.keras.backend.backend()!r}\n\n"
-    pickled = pickle_objects(f"member '{task.model.name}'", {"model": model}, [task.layout.arguments])
+    objects = {"model": model, CLASSES_KEY: task.layout.arguments.structure.classes}
+    pickled = pickle_objects(f"member '{task.model.name}'", objects, [task.layout.arguments])
     is_torch = _is_torch_code(task.model)
     class_name = SAVED_TORCH_CLASS if is_torch else _CLASS_NAME
     source = _ENTRY_SOURCE.format(

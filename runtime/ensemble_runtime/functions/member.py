@@ -10,7 +10,9 @@ from ensemble_runtime.backends.python import LoadContext
 from ensemble_runtime.devices.placement import Placement, apply_placement
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.calls import call_model
-from ensemble_runtime.functions.layout import MemberLayout
+from ensemble_runtime.functions.layout import CLASSES_KEY, MemberLayout
+from ensemble_runtime.functions.structures import serialize
+from ensemble_runtime.functions.synthetic import is_synthetic, make_placeholders
 from ensemble_runtime.functions.values import decode_value
 from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_row
@@ -19,16 +21,19 @@ from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_ro
 class SavedCallable:
     """The base of the class in a saved member's ``model.py``, which only adds the signature."""
 
+    outputs: dict[str, tuple[str, list[int]]]
     widens_halves = False
     """See `Placement`."""
 
     def load(self, context: LoadContext) -> None:
         self._placement = Placement(context.device, self.widens_halves)
         layout, objects = read_archive(context.folder, context.threads, self._placement)
-        self._layout = MemberLayout.model_validate_json(layout)
+        self._layout = MemberLayout.model_validate_json(layout).allow_classes(objects.get(CLASSES_KEY, ()))
         self._model = objects["model"]
 
     def predict(self, inputs: Tensors) -> dict[str, Array]:
+        if is_synthetic(self._layout, inputs):
+            return make_placeholders(self._layout, self.outputs, inputs)
         with apply_placement(self._placement):
             return predict_rows(self._model, self._layout, inputs)
 
@@ -50,8 +55,11 @@ def predict_rows(model: Any, layout: MemberLayout, rows: Tensors) -> dict[str, A
 
 
 def _predict_once(model: Any, layout: MemberLayout, tensors: Tensors) -> dict[str, Array]:
-    structure, arrays = call_model(model, layout.call, decode_value(layout.arguments, tensors))
-    if structure != layout.output.structure:
+    arguments = decode_value(layout.arguments, tensors)
+    structure, arrays = call_model(model, layout.call, arguments, keeps_objects=layout.output.is_serialized)
+    if layout.output.is_serialized:
+        arrays = serialize(structure, arrays)
+    elif structure != layout.output.structure:
         raise RuntimeError("the model's output has another structure than for the sample")
     if layout.wraps_output:
         arrays = [values[np.newaxis] for values in arrays]

@@ -108,12 +108,6 @@ def test_error_names_the_cause(tmp_path, options, cause):
         save(tmp_path, **options)
 
 
-def test_members_must_get_the_same_number_of_rows(tmp_path):
-    members = {"one": (MODEL, to_row), "two": (MODEL, lambda item: np.ones((2, 1)))}
-    with pytest.raises(EnsembleError, match="different numbers of rows"):
-        ensemblectl.save(tmp_path, members, take_first, data=TABLE, verify=False)
-
-
 def test_object_that_cannot_be_pickled_is_named(tmp_path):
     lock = threading.Lock()
 
