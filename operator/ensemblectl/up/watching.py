@@ -16,7 +16,7 @@ from ensemble_operator.manifests.resources import get_cell_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge
-from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState, Version, check_in_place
+from ensemble_runtime.config.updates import InPlaceChange, Update, UpdatePhase, UpdateState, Version, check_in_place
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemblectl.client.server import API_KEY_VARIABLE, auth_headers
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
@@ -105,7 +105,7 @@ class ManifestWatcher:
         kept = f"revision {self._current.id} keeps serving"
         try:
             ensemble = read_manifest(self._file).ensemble
-            config, loads = self._build_config(ensemble)
+            config, change = self._build_config(ensemble)
         except _RestartRequiredError as error:
             self._abort()
             note(f"not applied: {error}; restart `ensemblectl up` to apply the manifest; {kept}")
@@ -114,8 +114,8 @@ class ManifestWatcher:
             self._abort()
             note(f"{error}\nnot applied: the manifest or a model is invalid; {kept}")
             return
-        is_combined = any(member.name in loads and not member.shadow for member in config.members)
-        analysis = ensemble.spec.rollout.analysis if is_combined else None
+        is_combined = any(member.name in change.loads and not member.shadow for member in config.members)
+        analysis = ensemble.spec.rollout.analysis if is_combined or change.loads_transforms else None
         if self._change is not None and (self._change.config, self._change.analysis) == (config, analysis):
             return
         self._abort()
@@ -125,11 +125,11 @@ class ManifestWatcher:
             return
         self._change = _Change(Version.of(config, next(self._ids)), config, analysis)
         self._write()
-        if loads:
-            note(f"revision {self._change.version.id}: loading {format_names(loads)}")
+        if change.loaded_names:
+            note(f"revision {self._change.version.id}: loading {format_names(change.loaded_names)}")
 
-    def _build_config(self, ensemble: InferenceEnsemble) -> tuple[RuntimeConfig, tuple[str, ...]]:
-        """Return a manifest's configuration under the running plan, and the members that it has to load."""
+    def _build_config(self, ensemble: InferenceEnsemble) -> tuple[RuntimeConfig, InPlaceChange]:
+        """Return a manifest's configuration under the running plan, and what it has to load."""
         spec, plan = ensemble.spec, self._plan
         for name, value in _list_planning_fields(spec).items():
             if value != self._planned[name]:
@@ -139,7 +139,7 @@ class ManifestWatcher:
             raise _RestartRequiredError("a member's deviceKinds exclude its device, which needs a new plan")
         warn_about_spec(spec)
         members = self._pin_members(spec)
-        spec = self._pin_unchanged_transforms(spec)
+        spec = pin_transform_files(spec)
         digests = {member.name: str(member.digest) for member in members}
         physical = [device for device in plan.devices if device.kind is not DeviceKind.SIMULATED]
         spec = apply_length_limits(spec.model_copy(update={"members": members}), digests, physical)
@@ -157,7 +157,7 @@ class ManifestWatcher:
             if copies and sum(get_cell_bytes(cell, plan) for cell in (*cells, *copies)) > device.memory_bytes:
                 raise _RestartRequiredError(f"{device.name} has no memory for a second model of '{copies[0][1]}'")
         fetch_missing(member for member in config.members if member.name in change.loads and physical)
-        return config, change.loads
+        return config, change
 
     def _pin_members(self, spec: EnsembleSpec) -> tuple[MemberSpec, ...]:
         """Return the members with the digests that their files have now."""
@@ -169,12 +169,6 @@ class ManifestWatcher:
             digest = member.model.sha256 or local_digests.get(f"members[{index}].model")
             members.append(pin_digest(member, digest or self._fetch_remote_digest(member)))
         return tuple(members)
-
-    def _pin_unchanged_transforms(self, spec: EnsembleSpec) -> EnsembleSpec:
-        spec = pin_transform_files(spec)
-        if spec.transforms != self._prepared.ensemble.spec.transforms:
-            raise _RestartRequiredError("a transform or one of its files changed, which cannot be replaced in place")
-        return spec
 
     def _fetch_remote_digest(self, member: MemberSpec) -> str:
         if member.model.uri not in self._remote_digests:

@@ -397,7 +397,7 @@ def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, F
     try:
         combiner = Combiner(arena, models)
         if arena.starting[0]:
-            _check_stored_outputs(arena, combiner.accumulators, models)
+            check_stored_outputs(arena, combiner.accumulators, models)
     except EnsembleError as error:
         arena.combiner_error.set(str(error))
         raise
@@ -411,7 +411,7 @@ def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, F
     return combiner
 
 
-def _check_stored_outputs(arena: Arena, accumulators: OutputAccumulators, models: Mapping[str, FetchedModel]) -> None:
+def check_stored_outputs(arena: Arena, accumulators: OutputAccumulators, models: Mapping[str, FetchedModel]) -> None:
     """Check the rule against the samples file, if this runtime has both."""
     config = arena.config
     has_rule = config.shard is None and rule_traits(config.combination.rule).combines

@@ -7,24 +7,27 @@ in place, so it cannot alter a member's format, its Secret, or its opt-ins for p
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Protocol, Self
 
 from pydantic import Field, StringConstraints, ValidationError
 
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums
 from ensemble_runtime.config.base import MAX_MEMBERS, DeviceKind, Name, Schema, format_path, optional
 from ensemble_runtime.config.combination import Cascade
+from ensemble_runtime.config.explanation import BACKGROUND_KEY, Explanation
+from ensemble_runtime.config.fitted import Document, FittedFields, remove_fitted_fields
 from ensemble_runtime.config.fusion import expand_fused_groups
-from ensemble_runtime.config.member import Member
+from ensemble_runtime.config.member import Member, ModelSource
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.config.sizes import batches_in_flight
-from ensemble_runtime.config.verification import Verification
+from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, find_results_key, list_transform_files
+from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.errors import ManifestError
 
 MAX_UPDATE_BYTES = 2**20
@@ -40,6 +43,22 @@ VersionId = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-
 _SERVING_FIELDS = ("quorum", "timeout_ms", "member_timeout_ms")
 _ESTIMATES = {"predicted_rows_per_second", "under_load_requests"}
 """Fields that the plan derives. A runtime keeps those that it started with."""
+_SIGNATURE_FIELDS = {"inputs", "outputs"}
+_ENVIRONMENT_FIELDS = {"trainedWith", "image", "env"}
+
+FieldPath = tuple[str | int, ...]
+
+
+class Versioned(Transformable, Protocol):
+    """The fields of a manifest's spec, or of a `RuntimeConfig`, that name the files of a version."""
+
+    @property
+    def verification(self) -> Verification | None:
+        """The samples file."""
+
+    @property
+    def explanation(self) -> Explanation | None:
+        """The settings of explanations."""
 
 
 class RestartRequiredError(ManifestError):
@@ -66,6 +85,7 @@ class Version(Schema):
     timeout_ms: float
     member_timeout_ms: float | None = None
     verification: Verification | None = optional("The samples that the models of this version must reproduce.")
+    fitted: FittedFields | None = optional("Default: those of the configuration. Release 0.6.0 rejects this field.")
 
     @classmethod
     def of(cls, config: RuntimeConfig, id: str) -> Self:
@@ -78,7 +98,12 @@ class Version(Schema):
         }
         serving = {name: getattr(config.serving, name) for name in _SERVING_FIELDS}
         cascade = config.combination.cascade
-        return cls(id=id, members=members, cascade=cascade, verification=config.verification, **serving)
+        fitted = FittedFields.of(config)
+        return cls(id=id, members=members, cascade=cascade, verification=config.verification, fitted=fitted, **serving)
+
+    def without_fitted_fields(self) -> Self:
+        """Return the version for a runtime whose configuration has the same fitted fields."""
+        return self.model_copy(update={"fitted": None})
 
     def apply(self, config: RuntimeConfig) -> RuntimeConfig:
         """Return a configuration with the fields of this version.
@@ -97,6 +122,8 @@ class Version(Schema):
         document["combination"]["cascade"] = self.cascade
         document["verification"] = self.verification
         document["serving"] |= {name: getattr(self, name) for name in _SERVING_FIELDS}
+        if self.fitted is not None:
+            self.fitted.write_to(document)
         try:
             return RuntimeConfig.model_validate(document)
         except ValidationError as error:
@@ -157,6 +184,13 @@ class InPlaceChange:
     """Why the change needs a restart; empty if it can be made in place."""
     loads: tuple[str, ...] = ()
     """The members that are in memory twice during the change: those with a new model, and their fused groups."""
+    loads_transforms: bool = False
+    """Whether a second set of transform workers runs during the change."""
+
+    @property
+    def loaded_names(self) -> tuple[str, ...]:
+        """All that is loaded, for messages."""
+        return (*self.loads, "the transforms") if self.loads_transforms else self.loads
 
 
 def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_starting: bool = False) -> InPlaceChange:
@@ -166,16 +200,18 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     With `is_starting`, `desired` may be the result of several changes.
     """
     try:
-        reachable = Version.of(desired, "desired").apply(running)
+        reachable = Version.of(desired, "desired").without_fitted_fields().apply(running)
     except ManifestError as error:
         return InPlaceChange(str(error))
     got, wanted = (config.model_dump(by_alias=True, exclude=_ESTIMATES) for config in (reachable, desired))
-    if (path := next(_find_differences(got, wanted), None)) is not None:
-        return InPlaceChange(f"{format_path(path)} cannot change in place")
+    paths = list_fixed_differences(got, wanted)
+    if paths:
+        return InPlaceChange(describe_fixed_change(paths) or f"{format_path(paths[0])} cannot change in place")
     pairs = list(zip(running.members, desired.members, strict=True))
     replaced = [new for old, new in pairs if model_identity(old) != model_identity(new)]
     reasons = [
         *_check_settings(running, desired, has_new_shadows=any(old.shadow != new.shadow for old, new in pairs)),
+        *_check_fitted_files(running, desired),
         *(f"member '{member.name}' {reason}" for member in replaced for reason in _check_replacement(desired, member)),
         *(
             f"member '{member.name}' is a shadow in a fused group, where its new model could fail the other members"
@@ -185,7 +221,63 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     ]
     if reasons:
         return InPlaceChange(reasons[0])
-    return InPlaceChange(loads=expand_fused_groups(desired, (member.name for member in replaced)))
+    loads = expand_fused_groups(desired, (member.name for member in replaced))
+    return InPlaceChange(loads=loads, loads_transforms=has_new_transform_files(running, desired))
+
+
+def list_fixed_differences(running: Document, desired: Document) -> list[FieldPath]:
+    """Remove the fitted fields from two dumped documents, and return the paths at which they still differ."""
+    remove_fitted_fields(running)
+    remove_fitted_fields(desired)
+    return list(_find_differences(running, desired))
+
+
+def describe_fixed_change(paths: Sequence[FieldPath]) -> str:
+    """Name the signature and the environment, each with its first changed field. It is empty if neither changed."""
+    causes = []
+    for subject, fields in (("signature", _SIGNATURE_FIELDS), ("environment", _ENVIRONMENT_FIELDS)):
+        changed = [path for path in paths if fields.intersection(path)]
+        if changed:
+            causes.append(f"the {subject} ({format_path(changed[0])})")
+    return f"{' and '.join(causes)} cannot change in place" if causes else ""
+
+
+def list_fitted_files(ensemble: Versioned) -> dict[str, ModelSource]:
+    """Return the files of `FittedFields`, by their keys among the fetched models."""
+    sources = list_transform_files(ensemble.transforms)
+    if ensemble.explanation is not None:
+        sources[BACKGROUND_KEY] = ensemble.explanation.background.source
+    return sources
+
+
+def list_version_files(ensemble: Versioned) -> dict[str, ModelSource]:
+    """Return all files that a version can replace, by their keys among the fetched models."""
+    sources = {member.name: member.model for member in ensemble.members}
+    if ensemble.verification is not None:
+        sources[SAMPLES_KEY] = ensemble.verification.source
+    return sources | list_fitted_files(ensemble)
+
+
+def has_new_transform_files(running: Transformable, desired: Transformable) -> bool:
+    """Return whether a file of the transforms has another content."""
+    return _identify_files(running.transforms) != _identify_files(desired.transforms)
+
+
+def _identify_files(transforms: Sequence[TransformSpec] | None) -> dict[str, str]:
+    return {key: source.sha256 or source.uri for key, source in list_transform_files(transforms).items()}
+
+
+def _check_fitted_files(running: RuntimeConfig, desired: RuntimeConfig) -> Iterator[str]:
+    before = list_fitted_files(running)
+    for key, source in list_fitted_files(desired).items():
+        if source == before[key]:
+            continue
+        if source.sha256 is None:
+            yield f"{key} has no `sha256`"
+        if source.secret_name is not None:
+            yield f"{key} is downloaded with a Secret, which the serving container does not have"
+        if key == find_results_key(desired.transforms):
+            yield f"{key} is from release 0.6.0, and is checked only at startup"
 
 
 def list_postponable_members(config: RuntimeConfig) -> set[str]:
@@ -243,14 +335,14 @@ def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
             yield "is on a GPU whose batches do not overlap, as with variable shapes or `hosting: Isolated`"
 
 
-def _find_differences(old: Any, new: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[str | int, ...]]:
+def _find_differences(old: Any, new: Any, path: FieldPath = ()) -> Iterator[FieldPath]:
     """Yield the path of each field in which two dumped documents differ."""
     if old == new:
         return
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _find_differences(old.get(key), new.get(key), (*path, key))
-    elif isinstance(old, tuple) and isinstance(new, tuple) and len(old) == len(new):
+    elif isinstance(old, tuple | list) and isinstance(new, tuple | list) and len(old) == len(new):
         for index, (before, after) in enumerate(zip(old, new, strict=True)):
             yield from _find_differences(before, after, (*path, index))
     else:

@@ -77,14 +77,14 @@ class HealthReader:
             lost_wakeups=sum(arena.lost_wakeups),
             live=not reasons or not self._is_crash_looping(unserved),
             unknown_categories=arena.gateway_tables.unknown_categories.read_totals(),
-            transform_workers=tuple(map(self._read_transform_worker, range(arena.transforms.count))),
+            transform_workers=tuple(map(self._read_transform_worker, self._list_serving_workers())),
         )
 
     def _explain_missing_members(self, cells: Sequence[CellStatus], unserved: Sequence[str]) -> list[str]:
         """Return a reason if too few members are served, or if the server is still starting some."""
         if len(self._combined) - len(unserved) < self._needed:
             return [f"no worker is ready for {', '.join(unserved)}{self._format_errors(unserved)}"]
-        if self._arena.starting[0] and all(self._arena.transforms.was_ready):
+        if self._arena.starting[0] and self._arena.transforms.has_loaded(0):
             late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
             return [f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip()]
         return []
@@ -92,28 +92,37 @@ class HealthReader:
     def _explain_missing_transform_workers(self) -> list[str]:
         """Return a reason if some worker has never been ready, or if none is ready now."""
         table = self._arena.transforms
-        if not table.count or (all(table.was_ready) and any(table.ready)):
+        workers = self._list_serving_workers()
+        has_ready_worker = any(table.ready[worker] for worker in workers)
+        if not workers or (has_ready_worker and table.has_loaded(table.find_set(workers[0]))):
             return []
-        error = next(filter(None, (text.get() for text in table.load_errors)), "")
+        error = next(filter(None, (table.load_errors[worker].get() for worker in workers)), "")
         return [f"the transform workers are starting ({error})" if error else "the transform workers are starting"]
 
+    def _list_serving_workers(self) -> range:
+        return self._arena.transforms.list_set(self._arena.versions.read().current.worker_set)
+
     def _read_transform_worker(self, worker: int) -> TransformWorkerStatus:
+        """A worker shares its name and counters with its counterpart in the other set, so an update resets none."""
         table = self._arena.transforms
+        position = worker % table.count
+        both_sets = slice(position, None, table.count)
         return TransformWorkerStatus(
-            name=format_transform_role(worker),
+            name=format_transform_role(position),
             ready=bool(table.ready[worker]),
             pid=table.pids[worker],
-            restarts=table.restarts[worker],
-            items=table.items[worker],
-            rows=table.rows[worker],
-            busy_seconds=table.cpu_nanoseconds[worker] / 1e9,
-            errors=table.errors[worker],
+            restarts=sum(table.restarts[both_sets]),
+            items=sum(table.items[both_sets]),
+            rows=sum(table.rows[both_sets]),
+            busy_seconds=sum(table.cpu_nanoseconds[both_sets]) / 1e9,
+            errors=sum(table.errors[both_sets]),
         )
 
     def _is_crash_looping(self, unserved: Sequence[str]) -> bool:
         """Return whether the combiner, the transform workers or a cell of an unserved member keep failing to start."""
         arena = self._arena
-        if min(arena.transforms.exits_since_ready, default=0) >= _MAX_EXITS:
+        exits = [arena.transforms.exits_since_ready[worker] for worker in self._list_serving_workers()]
+        if min(exits, default=0) >= _MAX_EXITS:
             return True
         cells = [c for c, cell in enumerate(self._config.cells) if cell.member in unserved and arena.was_ready[c]]
         return any(arena.exits_since_ready[index] >= _MAX_EXITS for index in (*cells, -1))

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Share
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.evaluation.agreement import Agreement, OfflineCombiner, Outputs, find_finite_rows, select_measure
+from ensemble_runtime.evaluation.result_agreement import SCALE_BYTES, SCALE_ROWS, ResultComparator, flatten_result
 
-_SCALE_ROWS, _SCALE_BYTES = 128, 1 << 22
-"""The first rows, up to either limit, set the scale of values and are not counted."""
 _MEMBER_TOLERANCE = 0.5
 """A retrained member may differ much more than the ensemble; only an unrelated output disagrees."""
 _TIMING_ROWS = 16
@@ -44,14 +44,65 @@ class RowComparator:
 
     def _add_to_sample(self, expected: Outputs) -> None:
         self._sample.append(expected)
-        has_rows = sum(len(batch[0]) for batch in self._sample) >= _SCALE_ROWS
-        if has_rows or sum(x.nbytes for batch in self._sample for x in batch) >= _SCALE_BYTES:
+        has_rows = sum(len(batch[0]) for batch in self._sample) >= SCALE_ROWS
+        if has_rows or sum(x.nbytes for batch in self._sample for x in batch) >= SCALE_BYTES:
             # Outputs that vary in shape, or that are too large for many rows, get one scale for all their elements.
             sample = [
                 np.concatenate(batches, axis=0 if has_rows and spec.fixed else None)
                 for spec, batches in zip(self._config.outputs, zip(*self._sample, strict=True), strict=True)
             ]
             self._agreement, self._sample = Agreement(self._config, self._tolerance, sample), []
+
+
+class ItemComparator:
+    """Counts the agreeing items of two streams of results. Outputs that declare their `kind` are compared as rows."""
+
+    def __init__(self, config: RuntimeConfig, specs: Sequence[TensorSpec], tolerance: float) -> None:
+        self._declared = [index for index, spec in enumerate(specs) if spec.kind is not None]
+        self._others = [index for index, spec in enumerate(specs) if spec.kind is None]
+        self._other_specs = [specs[index] for index in self._others]
+        declared_specs = tuple(specs[index] for index in self._declared)
+        self._rows = RowComparator(config.model_copy(update={"outputs": declared_specs}), tolerance)
+        self._results = ResultComparator(tolerance)
+
+    def compare(self, expected: Outputs, actual: Outputs) -> Share:
+        """Compare one batch."""
+        return sum((self._compare_item(expected, actual, item) for item in range(len(expected[0]))), Share())
+
+    def _compare_item(self, expected: Outputs, actual: Outputs, item: int) -> Share:
+        leaves = []
+        rows = []
+        for outputs in (expected, actual):
+            leaves.append(flatten_result(self._other_specs, [outputs[index][item] for index in self._others]))
+            rows.append([outputs[index][item : item + 1] for index in self._declared])
+        share = self._results.compare(*leaves)
+        if not self._declared:
+            return share
+        declared = self._rows.compare(*rows)
+        return Share(total=min(share.total, declared.total), passed=min(share.passed, declared.passed))
+
+
+class MemberComparator:
+    """Compares the outputs of a changed member with those of its previous model."""
+
+    def __init__(self, config: RuntimeConfig, name: str) -> None:
+        returned = next(member.returns for member in config.members if member.name == name)
+        self._own = []
+        for index, spec in enumerate(config.outputs):
+            if not spec.is_derived and (returned is None or spec.name in returned):
+                self._own.append(index)
+        specs = tuple(config.outputs[index] for index in self._own)
+        self._comparator: RowComparator | ItemComparator
+        if rule_traits(config.combination.rule).combines:
+            self._comparator = RowComparator(config.model_copy(update={"outputs": specs}), _MEMBER_TOLERANCE)
+        else:
+            self._comparator = ItemComparator(config, specs, _MEMBER_TOLERANCE)
+
+    def compare(self, expected: Outputs, actual: Outputs) -> Share:
+        """Compare one batch, unless the transforms of the two versions have split it differently."""
+        if len(expected[0]) != len(actual[0]):
+            return Share()
+        return self._comparator.compare([expected[i] for i in self._own], [actual[i] for i in self._own])
 
 
 @dataclass(frozen=True)
@@ -63,6 +114,8 @@ class MirrorResult:
     """The outputs of the members that are not shadows, in the order of the configuration."""
     seconds: Mapping[str, float]
     """The compute time of each of those members."""
+    is_postprocessed: bool = False
+    """Whether `combined` holds the results of the transforms. `members` then has at most the first rows."""
 
 
 class VersionComparator:
@@ -79,9 +132,9 @@ class VersionComparator:
             for config in (current, candidate)
         ]
         self._ensemble = RowComparator(current, analysis.tolerance)
-        self._own = [i for i, spec in enumerate(current.outputs) if not spec.is_derived]
-        member_config = current.model_copy(update={"outputs": tuple(current.outputs[i] for i in self._own)})
-        self._members = {name: RowComparator(member_config, _MEMBER_TOLERANCE) for name in changed}
+        results = [spec for spec in current.request_signature.outputs if not spec.on_request]
+        self._results = ItemComparator(current, results, analysis.tolerance)
+        self._members = {name: MemberComparator(current, name) for name in changed}
         self._timed_rows, self._seconds = 0, np.zeros(2)
 
     def compare(self, current: MirrorResult, candidate: MirrorResult) -> AnalysisSums:
@@ -89,16 +142,20 @@ class VersionComparator:
         served = []
         for i, (result, cascade) in enumerate(zip((current, candidate), self._cascades, strict=True)):
             # A cascade is replayed, and each member costs only the share of the rows that reaches it.
-            outputs, loads = cascade.combine([*result.members.values()]) if cascade else (result.combined, 1.0)
+            if cascade is None or result.is_postprocessed:
+                outputs, loads = result.combined, np.ones(1)
+            else:
+                outputs, loads = cascade.combine([*result.members.values()])
             served.append(outputs)
-            self._seconds[i] += np.sum(np.multiply([result.seconds[name] for name in result.members], loads))
+            self._seconds[i] += np.sum(np.multiply(list(result.seconds.values()), loads))
         members = {
-            name: comparator.compare(*([x.members[name][i] for i in self._own] for x in (current, candidate)))
+            name: comparator.compare(current.members[name], candidate.members[name])
             for name, comparator in self._members.items()
             if name in current.members and name in candidate.members
         }
         failed = int((find_finite_rows(served[0]) & ~find_finite_rows(served[1])).sum())
-        sums = AnalysisSums(rows=self._ensemble.compare(*served), members=members, failed_rows=failed)
+        ensemble = self._results if current.is_postprocessed else self._ensemble
+        sums = AnalysisSums(rows=ensemble.compare(*served), members=members, failed_rows=failed)
         self._timed_rows += len(served[0][0])
         if self._timed_rows < _TIMING_ROWS or not self._seconds.all():
             return sums

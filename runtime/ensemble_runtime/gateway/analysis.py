@@ -9,9 +9,12 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from typing import TypeVar
 
 import numpy as np
 
@@ -30,9 +33,9 @@ from ensemble_runtime.shm.versions import Versions
 
 logger = logging.getLogger(__name__)
 
-_MAX_ROWS, _MAX_BYTES = 32, 1 << 22
+MAX_ROWS, MAX_BYTES = 32, 1 << 22
 """Limits of one mirrored request, which has at least one row. The bytes include all members' outputs."""
-_PAUSE_FACTOR, _MIN_PAUSE_SECONDS = 4, 0.005
+_PAUSE_FACTOR, MIN_PAUSE_SECONDS = 4, 0.005
 """The pause after a comparison, as a multiple of its time on each device and in the gateway."""
 _SHORT_SECONDS = 0.01
 """Shorter runs are repeated for their timing, because only the current models are in the CPU's caches."""
@@ -41,35 +44,105 @@ _TIMEOUT_FACTOR = 10
 _MODEL_ERRORS = tuple(REASONS[code] for code in (RAISED, BAD_SHAPE, NOT_FINITE))
 """The supervisor judges crashes, because another process or the operator may have caused them."""
 
+_Failure = TypeVar("_Failure")
 
-class TrafficMirror:
+
+async def time_versions(
+    runs: Sequence[Callable[[], Awaitable[MirrorResult | _Failure]]],
+) -> list[MirrorResult | _Failure]:
+    """Return the result of each version's run. Their order is random, because the first tends to be slower."""
+    results = {index: await _time(runs[index]) for index in random.sample(range(len(runs)), len(runs))}
+    return [results[index] for index in range(len(runs))]
+
+
+async def _time(run: Callable[[], Awaitable[MirrorResult | _Failure]]) -> MirrorResult | _Failure:
+    """Repeat a short run, and keep each member's shorter time."""
+    result = await run()
+    if not isinstance(result, MirrorResult) or sum(result.seconds.values()) >= _SHORT_SECONDS:
+        return result
+    again = await run()
+    if not isinstance(again, MirrorResult):
+        return again
+    return replace(result, seconds={name: min(x, again.seconds[name]) for name, x in result.seconds.items()})
+
+
+class Mirror(ABC):
     """Analyzes one candidate in one gateway, from its construction until `stop`."""
 
-    def __init__(
-        self, service: InferenceService, arena: Arena, batcher: Batcher, versions: Versions, gateway: int
-    ) -> None:
+    def __init__(self, service: InferenceService, arena: Arena, versions: Versions, gateway: int) -> None:
         assert versions.candidate is not None and versions.analysis is not None
         self._service, self._table, self._gateway = service, arena.analysis, gateway
         self.key = versions.analysis_key
-        self._pipelines = batcher.at(versions.current), batcher.at(versions.candidate)
-        current, candidate = (pipeline.config for pipeline in self._pipelines)
+        current, candidate = versions.current.config, versions.candidate.config
         pairs = zip(current.members, candidate.members, strict=True)
         self._changed = [new.name for old, new in pairs if model_identity(old) != model_identity(new)]
         self._comparator = VersionComparator(current, candidate, versions.analysis, self._changed)
         # Every member gets the rows as one batch.
-        self._max_rows = max(1, min(_MAX_ROWS, _MAX_BYTES // tensor_bytes(current), *arena.geometry.segments))
-        self._rows: list[list[bytes]] = []
-        """The sampled rows, each with the bytes of every input."""
-        self._shapes: Sequence[tuple[int, ...]] = ()
+        self._max_rows = max(1, min(MAX_ROWS, MAX_BYTES // tensor_bytes(current), *arena.geometry.segments))
         self._has_rows = asyncio.Event()
-        self._seconds = 0.0
-        """The compute time since the last pause: per device, and in the gateway."""
         self._task = asyncio.create_task(self._run())
 
     def stop(self) -> None:
         """Submit nothing more, and cancel the open request."""
-        self._service.sample_inputs, self._table.slots[self._gateway] = None, 0
+        self._set_sampling(is_enabled=False)
+        self._table.slots[self._gateway] = 0
         self._task.cancel()
+
+    @abstractmethod
+    def _set_sampling(self, *, is_enabled: bool) -> None:
+        """Start or stop collecting the inputs of clients. `_has_rows` is set once there are some."""
+
+    @abstractmethod
+    async def _analyze_sample(self) -> None:
+        """Compare the versions on the collected inputs, and pause."""
+
+    async def _run(self) -> None:
+        self._set_sampling(is_enabled=True)
+        try:
+            while not self._has_failed():
+                await self._has_rows.wait()
+                self._has_rows.clear()
+                await self._analyze_sample()
+        except Exception:
+            logger.exception("the analysis has stopped")
+        self._set_sampling(is_enabled=False)
+
+    def _has_failed(self) -> bool:
+        """One failure decides the analysis."""
+        return bool(self._table.read(self.key).failed_rows)
+
+    async def _record(self, current: MirrorResult, candidate: MirrorResult) -> None:
+        self._table.add(self._gateway, self.key, await asyncio.to_thread(self._comparator.compare, current, candidate))
+
+    def _check_members(self, rows: int, missing: Mapping[str, str], suspects: Iterable[str]) -> None:
+        """Fail the candidate if one of the suspects is missing through its own fault."""
+        for name in suspects:
+            if missing.get(name, "").startswith(_MODEL_ERRORS):
+                self._fail(rows, f"{name} {missing[name]}")
+                return
+
+    def _fail(self, rows: int, error: str) -> None:
+        logger.warning("the candidate failed on mirrored rows", extra={"error": error})
+        self._table.add(self._gateway, self.key, AnalysisSums(failed_rows=rows))
+
+
+class RowMirror(Mirror):
+    """Compares the combined outputs of the two versions for the same rows."""
+
+    def __init__(
+        self, service: InferenceService, arena: Arena, batcher: Batcher, versions: Versions, gateway: int
+    ) -> None:
+        super().__init__(service, arena, versions, gateway)
+        assert versions.candidate is not None
+        self._pipelines = batcher.at(versions.current), batcher.at(versions.candidate)
+        self._rows: list[list[bytes]] = []
+        """The sampled rows, each with the bytes of every input."""
+        self._shapes: Sequence[tuple[int, ...]] = ()
+        self._seconds = 0.0
+        """The compute time since the last pause: per device, and in the gateway."""
+
+    def _set_sampling(self, *, is_enabled: bool) -> None:
+        self._service.sample_inputs = self._sample if is_enabled else None
 
     def _sample(self, lease: RowLease) -> None:
         """Copy random rows of a client's request. This precedes its submission, because a cascade moves its inputs."""
@@ -84,51 +157,26 @@ class TrafficMirror:
         if len(self._rows) == self._max_rows:
             self._service.sample_inputs = None
 
-    async def _run(self) -> None:
-        self._service.sample_inputs = self._sample
-        try:
-            while not self._table.read(self.key).failed_rows:  # one failure decides the analysis
-                await self._has_rows.wait()
-                self._has_rows.clear()
-                rows, self._rows, self._service.sample_inputs = self._rows, [], self._sample
-                self._seconds = 0.0
-                await self._analyze(rows, self._shapes)
-                await asyncio.sleep(max(_MIN_PAUSE_SECONDS, _PAUSE_FACTOR * self._seconds))
-        except Exception:
-            logger.exception("the analysis has stopped")
-        self._service.sample_inputs = None
+    async def _analyze_sample(self) -> None:
+        rows, self._rows = self._rows, []
+        self._set_sampling(is_enabled=True)
+        self._seconds = 0.0
+        await self._analyze(rows, self._shapes)
+        await asyncio.sleep(max(MIN_PAUSE_SECONDS, _PAUSE_FACTOR * self._seconds))
 
     async def _analyze(self, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]) -> None:
-        # The order is random, because the first run tends to be slower.
-        results = {i: await self._time(self._pipelines[i], rows, shapes) for i in random.sample(range(2), 2)}
-        current, candidate = results[0], results[1]
+        runs = [partial(self._predict, pipeline, rows, shapes) for pipeline in self._pipelines]
+        current, candidate = await time_versions(runs)
         if not isinstance(current, MirrorResult):
             return
         if not isinstance(candidate, MirrorResult):
-            for name in (*self._changed, "combination"):
-                if candidate.get(name, "").startswith(_MODEL_ERRORS):
-                    return self._fail(len(rows), f"{name} {candidate[name]}")
+            self._check_members(len(rows), candidate, suspects=(*self._changed, "combination"))
             return
         if (longest := max(candidate.seconds.values())) > self._pipelines[1].timeout > max(current.seconds.values()):
             self._fail(len(rows), f"a batch took {longest:.1f} s, which is longer than timeoutMs")
         started = time.perf_counter()
-        self._table.add(self._gateway, self.key, await asyncio.to_thread(self._comparator.compare, current, candidate))
+        await self._record(current, candidate)
         self._seconds += time.perf_counter() - started
-
-    async def _time(
-        self, pipeline: VersionedPipeline, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]
-    ) -> MirrorResult | dict[str, str]:
-        """Like `_predict`, but repeat a short run and keep each member's shorter time."""
-        result = await self._predict(pipeline, rows, shapes)
-        if not isinstance(result, MirrorResult) or sum(result.seconds.values()) >= _SHORT_SECONDS:
-            return result
-        if not isinstance(again := await self._predict(pipeline, rows, shapes), MirrorResult):
-            return again
-        return replace(result, seconds={name: min(x, again.seconds[name]) for name, x in result.seconds.items()})
-
-    def _fail(self, rows: int, error: str) -> None:
-        logger.warning("the candidate failed on mirrored rows", extra={"error": error})
-        self._table.add(self._gateway, self.key, AnalysisSums(failed_rows=rows))
 
     async def _lease(self, pipeline: VersionedPipeline, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
         """Wait for capacity that no client's request is waiting for."""
@@ -137,7 +185,7 @@ class TrafficMirror:
                 if not self._service.queue.entries:
                     lease: RowLease = add_stacking(pipeline).lease(rows, shapes)
                     return lease
-            await asyncio.sleep(_MIN_PAUSE_SECONDS)
+            await asyncio.sleep(MIN_PAUSE_SECONDS)
 
     async def _predict(
         self, pipeline: VersionedPipeline, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]

@@ -23,17 +23,13 @@ import uvloop
 from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig, Serving
-from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.devices import discovery
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
 from ensemble_runtime.errors import ModelEvictedError, ModelNotCachedError
-from ensemble_runtime.explanations.background import read_background
-from ensemble_runtime.explanations.permutations import Background
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate, read_keys
-from ensemble_runtime.gateway.explain.explainer import Explainer
 from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
 from ensemble_runtime.gateway.http.backlog import Acceptor
@@ -162,7 +158,6 @@ async def serve(
     _start_prediction_log(service, watcher)
     if watcher is not None:
         watcher.attach(service)
-        _start_explainer(service, watcher)
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
     context = certificate.https if certificate is not None else None
     allowed = limits.ConnectionLimits.from_config(config)
@@ -278,14 +273,6 @@ def _start_prediction_log(service: InferenceService, watcher: VersionWatcher | N
         service.prediction_log = ItemLogger(config, settings, service.counters, watcher.get_current_version)
     else:
         service.prediction_log = PredictionLogger(config, settings, service.counters)
-
-
-def _start_explainer(service: InferenceService, watcher: VersionWatcher) -> None:
-    if service.config.explanation is None:
-        return
-    specs = service.config.request_signature.inputs
-    file = watcher.get_current_version().models[BACKGROUND_KEY]
-    service.explainer = Explainer(service, Background(specs, read_background(file.path, specs)))
 
 
 def _create_tracer(config: RuntimeConfig) -> Tracer | None:

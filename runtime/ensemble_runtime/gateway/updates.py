@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
 from ensemble_runtime.dispatch.stacking import add_stacking
+from ensemble_runtime.explanations.background import read_background
+from ensemble_runtime.explanations.permutations import Background
+from ensemble_runtime.gateway.explain.explainer import Explainer
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.gateway_tables import SharedCounters
@@ -20,7 +24,7 @@ from ensemble_runtime.supervise.training_versions import (
 
 if TYPE_CHECKING:
     from ensemble_runtime.dispatch.stage.pipeline import TransformStage
-    from ensemble_runtime.gateway.analysis import TrafficMirror
+    from ensemble_runtime.gateway.analysis import Mirror
 
 _POLL_SECONDS = 0.1
 
@@ -35,7 +39,9 @@ class VersionWatcher:
         self._gateway = gateway
         self._sequence = arena.versions.sequence
         self._versions = arena.versions.read()
-        self._mirror: TrafficMirror | None = None
+        self._mirror: Mirror | None = None
+        self._explainers: list[Explainer] = []
+        """That of the current background is last. The others may have open requests."""
         arena.analysis.slots[gateway] = 0  # a gateway that died may have left its mirrored request
         self.pipeline = self._create_pipeline(self._versions, is_first=True)
         """The pipeline of the current version."""
@@ -44,6 +50,7 @@ class VersionWatcher:
         """Keep a service on the current version, if the runtime watches an update file."""
         self._service = service
         service.list_version_mismatches = self._list_version_mismatches
+        self._start_explainer(self._versions.current)
         if self._stage is not None:
             self._stage.on_capacity = service.queue.admit
             self._stage.before_submit = self._sample_inputs
@@ -76,15 +83,32 @@ class VersionWatcher:
         if versions.current.number != self._versions.current.number:
             self.pipeline = self._create_pipeline(versions, is_first=False)
             self._service.use_pipeline(self.pipeline, versions.current.id)
+        has_new_background = versions.current.config.explanation != self._versions.current.config.explanation
         self._versions = versions
         key = versions.analysis_key if versions.candidate else ""
         if self._mirror is not None and self._mirror.key != key:
             self._mirror.stop()
             self._mirror = None
         if self._mirror is None and key:
-            from ensemble_runtime.gateway.analysis import TrafficMirror  # imported on demand
+            self._mirror = self._create_mirror(versions)
+        if has_new_background:
+            self._start_explainer(versions.current)
 
-            self._mirror = TrafficMirror(self._service, self._arena, self._batcher, versions, self._gateway)
+    def _create_mirror(self, versions: Versions) -> Mirror:
+        from ensemble_runtime.gateway.analysis import RowMirror  # imported on demand
+        from ensemble_runtime.gateway.items.analysis import ItemMirror, needs_whole_requests
+
+        if self._stage is not None and needs_whole_requests(versions):
+            return ItemMirror(self._service, self._arena, self._batcher, versions, self._gateway, self._stage)
+        return RowMirror(self._service, self._arena, self._batcher, versions, self._gateway)
+
+    def _start_explainer(self, version: LiveVersion) -> None:
+        if version.config.explanation is None:
+            return
+        specs = version.config.request_signature.inputs
+        background = Background(specs, read_background(version.models[BACKGROUND_KEY].path, specs))
+        self._explainers.append(Explainer(self._service, background))
+        self._service.explainer = self._explainers[-1]
 
     def _sample_inputs(self, rows: Any) -> None:
         if self._service.sample_inputs is not None:
@@ -92,7 +116,7 @@ class VersionWatcher:
 
     def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
         rows = self._create_row_pipeline(versions, is_first=is_first)
-        return rows if self._stage is None else self._stage.wrap(rows)
+        return rows if self._stage is None else self._stage.wrap(rows, versions.current.worker_set)
 
     def _create_row_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
         self._batcher.current = pipeline = self._batcher.at(versions.current)
@@ -112,12 +136,12 @@ class VersionWatcher:
         versions = self._versions
         if not versions.retired or self._has_earlier_requests():
             return
+        del self._explainers[:-1]
         if self._batcher.drop_versions({version.number for version in versions.retired}):
             self._arena.versions.drained[self._gateway] = versions.sequence
 
     def _has_earlier_requests(self) -> bool:
         """Return whether a request may still submit rows to a retired version, although it holds none now."""
-        explainer = self._service.explainer
-        if explainer is not None and explainer.has_earlier_requests(self.pipeline):
+        if any(explainer.has_earlier_requests(self.pipeline) for explainer in self._explainers):
             return True
         return self._stage is not None and self._stage.has_earlier_requests()

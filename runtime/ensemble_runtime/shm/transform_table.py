@@ -1,4 +1,8 @@
-"""The state and counters of the transform workers, in anonymous memory that forked processes share."""
+"""The state and counters of the transform workers, in anonymous memory that forked processes share.
+
+There are two sets of workers. The runtime starts with set 0. A version with other transform files starts the idle set,
+and the previous one exits after its last request. No process ever loads the code of two versions.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,8 @@ import mmap
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
+
+WORKER_SETS = 2
 
 _ERROR_BYTES = 1024
 _PATH_BYTES = 4096
@@ -16,10 +22,15 @@ class TransformTable:
     """One entry for each transform worker. Comments name each array's writer."""
 
     def __init__(self, config: RuntimeConfig) -> None:
-        self.count = count = config.transform_worker_count
+        self.count = config.transform_worker_count
+        """The workers of one set."""
+        self.workers = range(WORKER_SETS * self.count)
+        count = len(self.workers)
         self._gateways = config.serving.gateway_count
         allocator = BumpAllocator(mmap.mmap(-1, (count + 1) * _WORKER_BYTES + _PATH_BYTES + _ERROR_BYTES))
         # The supervisor.
+        self.is_running = allocator.words(WORKER_SETS)
+        """By set: 1 from its start until all its processes have exited."""
         self.pids = allocator.words(count)
         self.restarts = allocator.words(count)
         self.results_path = SharedText(allocator.bytes(_PATH_BYTES))
@@ -44,11 +55,23 @@ class TransformTable:
 
     def find_gateway(self, worker: int) -> int:
         """Return the gateway that a worker serves."""
-        return worker % self._gateways
+        return worker % self.count % self._gateways
 
-    def list_workers(self, gateway: int) -> range:
-        """Return the workers that serve a gateway."""
-        return range(gateway, self.count, self._gateways)
+    def list_workers(self, gateway: int) -> list[int]:
+        """Return the workers of both sets that serve a gateway."""
+        return [worker for worker in self.workers if self.find_gateway(worker) == gateway]
+
+    def find_set(self, worker: int) -> int:
+        """Return the set to which a worker belongs."""
+        return worker // self.count
+
+    def list_set(self, worker_set: int) -> range:
+        """Return the workers of a set."""
+        return range(worker_set * self.count, (worker_set + 1) * self.count)
+
+    def has_loaded(self, worker_set: int) -> bool:
+        """Return whether each worker of a set has been ready since the set was started."""
+        return all(self.was_ready[worker] for worker in self.list_set(worker_set))
 
 
 def format_transform_role(worker: int) -> str:

@@ -39,6 +39,8 @@ class LiveVersion:
     models: Mapping[str, FetchedModel] = field(default_factory=dict)
     has_served: bool = True
     """Whether requests of clients may carry its number."""
+    worker_set: int = 0
+    """The set of transform workers that has loaded its files; see `transform_table`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,13 @@ class Versions:
     def candidate(self) -> LiveVersion | None:
         """The version other than `current` under which gateways may submit requests."""
         return self.pending if self.is_ready else None
+
+    def find_worker_version(self, worker_set: int) -> LiveVersion | None:
+        """Return a version that needs a set of transform workers. A withdrawn candidate has no client to wait for."""
+        for version in self.live.values():
+            if version.worker_set == worker_set and (version.has_served or version is self.pending):
+                return version
+        return None
 
     @property
     def analysis_key(self) -> str:

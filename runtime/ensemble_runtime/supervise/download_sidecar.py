@@ -22,8 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ensemble_runtime.config import ModelSource, RuntimeConfig
-from ensemble_runtime.config.updates import SIDECARS_VARIABLE, RestartRequiredError, Update
-from ensemble_runtime.config.verification import SAMPLES_KEY
+from ensemble_runtime.config.updates import SIDECARS_VARIABLE, RestartRequiredError, Update, list_version_files
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError, ModelUnavailableError
 from ensemble_runtime.storage.cache import FetchedModel, fetch, is_available_locally
 
@@ -41,7 +40,7 @@ def prefetch(name: str, source: ModelSource, cache: Path) -> Iterator[None]:
     """Keep a file in the cache during the block, if a sidecar is responsible for it.
 
     Args:
-        name: A member's name, or `SAMPLES_KEY`.
+        name: Its key in `list_version_files`.
 
     Raises:
         DigestMismatchError: The file has another digest.
@@ -128,10 +127,7 @@ class _Sidecar:
     def _find_source(self, name: str, digest: str) -> ModelSource:
         update = Update.parse(self.updates.read_bytes())
         for version in filter(None, (update.candidate, update.current)):
-            config = version.apply(self.config)
-            sources = {member.name: member.model for member in config.members}
-            if config.verification is not None:
-                sources[SAMPLES_KEY] = config.verification.source
+            sources = list_version_files(version.apply(self.config))
             if name in self.names and name in sources and sources[name].sha256 == digest:
                 return sources[name]
         raise ModelUnavailableError(f"the pod's update has no file '{name}' with sha256 {digest} for this Secret")

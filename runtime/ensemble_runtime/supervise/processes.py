@@ -184,7 +184,7 @@ def has_started(arena: Arena) -> bool:
     config, heartbeats = arena.config, arena.gateway_tables.heartbeats
     if len(heartbeats) > 1 and not all(heartbeat[0] for heartbeat in heartbeats):
         return False  # the first clients would all connect to one gateway
-    if not all(arena.transforms.was_ready):
+    if not arena.transforms.has_loaded(0):
         return False
     remotes = {remote.name for remote in config.remotes}
     served = set()

@@ -19,7 +19,6 @@ from pathlib import Path
 
 from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
-from ensemble_runtime.compare.samples import MAX_BYTES
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
@@ -29,7 +28,6 @@ from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.explanations.background import read_background
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, STARTING
@@ -38,6 +36,7 @@ from ensemble_runtime.shm.transform_table import format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.supervise import fork_server, recovery
 from ensemble_runtime.supervise.listeners import Listeners
+from ensemble_runtime.supervise.preparation import fetch_background, fetch_samples
 from ensemble_runtime.supervise.processes import (
     COMBINER,
     FORK_SERVER,
@@ -64,10 +63,12 @@ from ensemble_runtime.supervise.training_versions import (
 from ensemble_runtime.supervise.transform_workers import (
     choose_min_backoff,
     find_hung_transform_workers,
+    is_worker_needed,
     poll_results_check,
+    reconcile_worker_sets,
     record_transform_exit,
 )
-from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
+from ensemble_runtime.supervise.updates import UpdateFile, Updater
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.versions.installed import REMEDY, REPORTED_VARIABLE
 from ensemble_runtime.workers.prediction_process import run_prediction
@@ -96,9 +97,7 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
     if config.verification is not None and needed:
         models[SAMPLES_KEY] = fetch_samples(config.verification, cache)
     if config.explanation is not None:
-        models[BACKGROUND_KEY] = fetch(config.explanation.background.source, cache, max_bytes=2 * MAX_BYTES)
-        # A gateway that cannot read it would only be restarted.
-        read_background(models[BACKGROUND_KEY].path, config.request_signature.inputs)
+        models[BACKGROUND_KEY] = fetch_background(config.explanation.background.source, config, cache)
     for key, source in list_transform_files(config.transforms).items():
         models[key] = fetch(source, cache)
     _check_versions(config, models)
@@ -188,7 +187,7 @@ class Supervisor:
         self._dead_gateways: set[str] = set()
         """Their part of the request table must not be used until the combiner has exited too."""
         processes = range(len(geometry.processes))
-        self._transform_workers = {format_transform_role(worker): worker for worker in range(arena.transforms.count)}
+        self._transform_workers = {format_transform_role(worker): worker for worker in arena.transforms.workers}
         roles = [COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
         self._uses_fork_server = any(map(self._from_fork_server, processes))
         if self._uses_fork_server:
@@ -228,6 +227,7 @@ class Supervisor:
             signal.signal(number, lambda *_: None)
         self.arena.service_pids[SERVICES.index("supervisor")] = os.getpid()
         while True:
+            reconcile_worker_sets(self.arena, self._records)
             self._start_due_processes()
             self._wait(wakeup)
             # Before exits are handled: a process that was ready once is started again.
@@ -400,7 +400,7 @@ class Supervisor:
         table = self.arena.transforms
         _await_registration(table.pids, worker)
         link = self.doorbells.only(()).transforms[table.find_gateway(worker)]
-        return run_transform_worker(self.arena, link, worker, self.models)
+        return run_transform_worker(self.arena, link, worker)
 
     def _read_fork_server(self) -> None:
         """Read all pending messages: hundreds of processes may be waiting to be registered."""
@@ -444,6 +444,10 @@ class Supervisor:
     def _handle_exit(self, role: str, status: int) -> None:
         record = self._records[role]
         record.pid = 0
+        if role not in self._transform_workers or is_worker_needed(self.arena, self._transform_workers[role]):
+            self._schedule_restart(role, record, status)
+
+    def _schedule_restart(self, role: str, record: ProcessRecord, status: int) -> None:
         self._update_arena_after_exit(role, status)
         if self._stopping:
             return
@@ -474,6 +478,8 @@ class Supervisor:
             is_expected = self._stopping or self._has_dead_gateway(role)
             worker = self._transform_workers[role]
             record_transform_exit(self.arena, worker, self._records[role], status, is_expected=is_expected)
+            if self.updater is not None and not is_expected:
+                self.updater.handle_transform_exit(worker, status)
         elif role != SPARE_FORK_SERVER:
             self.arena.service_pids[self.arena.services.index(role)] = 0
         if role == COMBINER:

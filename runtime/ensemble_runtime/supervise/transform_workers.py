@@ -1,4 +1,4 @@
-"""The supervisor's rules for transform workers: exits, hangs, the startup timeout, and the check of results."""
+"""The supervisor's rules for transform workers: their sets, exits, hangs, timeouts, and the check of results."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import time
 from collections.abc import Iterator, Mapping
 
 from ensemble_runtime.config.transforms.spec import find_results_key
-from ensemble_runtime.errors import StartupError, VerificationError
+from ensemble_runtime.errors import EnsembleError, StartupError, VerificationError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
-from ensemble_runtime.shm.transform_table import format_transform_role
+from ensemble_runtime.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
-from ensemble_runtime.supervise.processes import ProcessRecord, describe_status, error_from_exit_code
+from ensemble_runtime.supervise.processes import ProcessRecord, describe_status, error_from_exit_code, kill
 from ensemble_runtime.util.process import crash_hint
 
 logger = logging.getLogger(__name__)
@@ -30,6 +30,43 @@ def choose_min_backoff(status: int) -> float:
     """
     is_disconnected = os.waitstatus_to_exitcode(status) == DISCONNECTED_EXIT_CODE
     return _GATEWAY_EXIT_SECONDS if is_disconnected else 0.0
+
+
+def reconcile_worker_sets(arena: Arena, records: Mapping[str, ProcessRecord]) -> None:
+    """Schedule the start of each set of workers that a version needs, and end the others."""
+    table = arena.transforms
+    for worker_set in range(WORKER_SETS):
+        workers = {worker: records[format_transform_role(worker)] for worker in table.list_set(worker_set)}
+        if arena.versions.read().find_worker_version(worker_set) is None:
+            _stop_worker_set(arena, worker_set, workers)
+        elif not table.is_running[worker_set]:
+            table.is_running[worker_set] = 1
+            for record in workers.values():
+                record.due = 0.0
+                record.early_exits = 0
+
+
+def _stop_worker_set(arena: Arena, worker_set: int, workers: Mapping[int, ProcessRecord]) -> None:
+    table = arena.transforms
+    for record in workers.values():
+        record.due = None
+        if record.pid:
+            kill(record.pid)
+    has_processes = any(record.pid or record.fork_requested for record in workers.values())
+    if has_processes or not table.is_running[worker_set]:
+        return
+    for worker in workers:
+        table.pids[worker] = 0
+        table.ready[worker] = 0
+        table.was_ready[worker] = 0
+        table.exits_since_ready[worker] = 0
+        table.load_errors[worker].set("")
+    table.is_running[worker_set] = 0
+
+
+def is_worker_needed(arena: Arena, worker: int) -> bool:
+    """Return whether a version still uses a worker's set."""
+    return arena.versions.read().find_worker_version(arena.transforms.find_set(worker)) is not None
 
 
 def record_transform_exit(arena: Arena, worker: int, record: ProcessRecord, status: int, *, is_expected: bool) -> None:
@@ -50,11 +87,16 @@ def record_transform_exit(arena: Arena, worker: int, record: ProcessRecord, stat
     table.exits_since_ready[worker] += 1
     if is_expected or not arena.starting[0] or table.was_ready[worker]:
         return
+    raise read_load_error(arena, worker, status)
+
+
+def read_load_error(arena: Arena, worker: int, status: int) -> EnsembleError:
+    """Return the error of a worker that has exited before it was ready."""
     code = os.waitstatus_to_exitcode(status)
-    message = table.load_errors[worker].get()
+    message = arena.transforms.load_errors[worker].get()
     if message and code > 0:
-        raise error_from_exit_code(code, message)
-    raise StartupError(f"a transform worker {describe_status(status)} while starting{crash_hint(code)}")
+        return error_from_exit_code(code, message)
+    return StartupError(f"a transform worker {describe_status(status)} while starting{crash_hint(code)}")
 
 
 def poll_results_check(arena: Arena, models: Mapping[str, FetchedModel]) -> bool:
@@ -82,7 +124,7 @@ def find_hung_transform_workers(arena: Arena, records: Mapping[str, ProcessRecor
     """
     table = arena.transforms
     limit = arena.config.serving.startup_timeout_ms / 1000
-    for worker in range(table.count):
+    for worker in table.workers:
         role = format_transform_role(worker)
         record = records[role]
         if not record.pid:
@@ -90,7 +132,8 @@ def find_hung_transform_workers(arena: Arena, records: Mapping[str, ProcessRecor
         is_late = not table.ready[worker] and time.monotonic() - record.started_at > limit
         if is_late and arena.starting[0]:
             raise StartupError(f"the transforms were not loaded within {limit:g} s (serving.startupTimeoutMs)")
-        if is_late or table.hung_pids[worker] == record.pid:
+        is_stuck = is_late and table.was_ready[worker]  # `Updater` limits the first load of a new set
+        if is_stuck or table.hung_pids[worker] == record.pid:
             logger.error("transform worker is unresponsive", extra={"role": role, "pid": record.pid})
             table.hung_pids[worker] = 0
             yield record.pid

@@ -3,12 +3,14 @@
 An update has five steps:
 
 1. Check. `check_in_place`, which the operator calls too, accepts the change or reports why it needs a restart.
-2. Download. A child process fetches the new files and verifies their digests.
+2. Download. A child process fetches the new files and verifies their digests; see `preparation`.
 3. Load. The version is published in shared memory. Each prediction process that runs a changed member loads, tunes and
    warms up the new model in a thread, while it serves the old one. A fused group is loaded again as a whole.
+   New transform files are loaded by a second set of transform workers. Each step checks itself against the samples.
 4. Switch. When all of them have acknowledged, the version becomes current, or waits as the candidate. Each request
    carries its version's number, so no process needs to switch at the same moment as another.
-5. Unload. When no gateway holds a request of the old version, the processes drop the models that only it used.
+5. Unload. When no gateway holds a request of the old version, the processes drop the models that only it used,
+   and its transform workers exit.
 
 Postponed autotuning is an update too: a version with the same settings and files, whose members are loaded again.
 """
@@ -21,16 +23,15 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from multiprocessing import Pipe
 from pathlib import Path
 
-from ensemble_runtime.compare.samples import MAX_FILE_BYTES, read_samples
-from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config import Cell, DeviceKind, RuntimeConfig
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import (
     MAX_UPDATE_BYTES,
+    InPlaceChange,
     RestartRequiredError,
     Update,
     UpdatePhase,
@@ -38,27 +39,24 @@ from ensemble_runtime.config.updates import (
     Version,
     check_in_place,
 )
-from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError, StartupError
+from ensemble_runtime.errors import EnsembleError, ManifestError, OutOfMemoryError, StartupError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import BUSY_NANOSECONDS
 from ensemble_runtime.shm.doorbells import Doorbells, ring
-from ensemble_runtime.shm.versions import NEEDS_RESTART, LiveVersion, Versions
+from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
+from ensemble_runtime.shm.versions import LiveVersion, Versions
 from ensemble_runtime.storage.cache import (
     FetchedModel,
-    fetch,
-    fetch_member,
-    is_available_locally,
     try_evict,
-    with_lease,
 )
-from ensemble_runtime.supervise.download_sidecar import prefetch
-from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
+from ensemble_runtime.supervise.preparation import Preparation, list_new_files, rebuild_error
+from ensemble_runtime.supervise.processes import describe_status, kill
 from ensemble_runtime.supervise.training_versions import (
-    add_file_versions,
     check_required_versions,
 )
+from ensemble_runtime.supervise.transform_workers import read_load_error
 
 logger = logging.getLogger(__name__)
 
@@ -72,20 +70,6 @@ _TUNING_DELAY_SECONDS = 1.0
 """Clients that have waited for the start are served before autotuning takes half of their cores."""
 _ON_DEMAND_BUSY_SECONDS = 5.0
 """Autotuning takes about this long or longer, so a job that has computed for less cannot have repaid it."""
-
-
-def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
-    """Fetch a samples file, and check that it can be read.
-
-    Raises:
-        EnsembleError: It is unavailable, has another digest, or is not a samples file.
-    """
-    try:
-        file = fetch(verification.source, cache, max_bytes=MAX_FILE_BYTES)
-    except EnsembleError as error:
-        raise type(error)(f"verification: {str(error).removeprefix('model ')}") from error
-    read_samples(file.path, max_requests=0)
-    return file
 
 
 class UpdateFile:
@@ -117,8 +101,8 @@ class UpdateFile:
                 self.error = f"{self._path}: {error}"
                 logger.error("ignoring an invalid update", extra={"error": self.error})
 
-    def resolve(self, version: Version, running: RuntimeConfig) -> tuple[RuntimeConfig, tuple[str, ...]]:
-        """Return a version's configuration, and the members that a runtime must load to switch to it.
+    def resolve(self, version: Version, running: RuntimeConfig) -> tuple[RuntimeConfig, InPlaceChange]:
+        """Return a version's configuration, and what a runtime must load to switch to it.
 
         Raises:
             ManifestError: The version is invalid, or needs a restart.
@@ -127,7 +111,7 @@ class UpdateFile:
         change = check_in_place(running, config)
         if change.reason:
             raise RestartRequiredError(change.reason)
-        return config, change.loads
+        return config, change
 
     def read_initial(self) -> tuple[Version | None, RuntimeConfig]:
         """Return the version to start with. If it cannot be applied, `Updater` reports the reason."""
@@ -140,64 +124,6 @@ class UpdateFile:
         return None, self.base
 
 
-class _Download:
-    """Fetches and verifies models in a child process, because the supervisor must neither block nor start threads."""
-
-    def __init__(
-        self, members: list[Member], samples: Verification | None, cache: Path, close_sockets: Callable[[], None]
-    ) -> None:
-        def main() -> int:
-            close_sockets()
-            try:
-                models = {}
-                for member in members:
-                    with prefetch(member.name, member.model, cache):
-                        models[member.name] = add_file_versions(fetch_member(member, cache))
-                if samples is not None:
-                    with prefetch(SAMPLES_KEY, samples.source, cache):
-                        models[SAMPLES_KEY] = fetch_samples(samples, cache)
-                writer.send({name: model.without_lease() for name, model in models.items()})
-            except RestartRequiredError as error:
-                writer.send((NEEDS_RESTART, str(error)))
-            except EnsembleError as error:
-                writer.send((error.exit_code, str(error)))
-            return 0
-
-        self.uncached = [member.name for member in members if not is_available_locally(member.model, cache)]
-        if samples is not None and not is_available_locally(samples.source, cache):
-            self.uncached.append(SAMPLES_KEY)
-        (self._reader, writer), parent = Pipe(duplex=False), os.getpid()
-        self._pid = os.fork()
-        if self._pid == 0:
-            run_child(parent, main)
-        writer.close()
-
-    def poll(self) -> dict[str, FetchedModel] | None:
-        """Return the models, or None while the download runs.
-
-        Raises:
-            EnsembleError: A model is unavailable, or has another digest.
-        """
-        if not self._reader.poll():
-            return None
-        with self._reader:
-            try:
-                result = self._reader.recv()
-            except (EOFError, OSError):
-                raise ModelUnavailableError("the process that downloaded the models has died") from None
-        with suppress(ChildProcessError):  # the supervisor has already reaped it
-            os.waitpid(self._pid, 0)  # until it has exited, it holds the leases that it inherited
-        if isinstance(result, tuple):
-            raise _rebuild_error(*result)
-        return {name: with_lease(model) for name, model in result.items()}
-
-    def cancel(self) -> None:
-        """End the download, if it still runs."""
-        if not self._reader.closed and not self._reader.poll():
-            kill(self._pid)
-        self._reader.close()
-
-
 @dataclass(slots=True)
 class _Attempt:
     """The progress of the version that is to be loaded next."""
@@ -205,8 +131,8 @@ class _Attempt:
     version: Version | None
     """None if the attempt only tunes the members of the current version."""
     config: RuntimeConfig | None = None
-    loads: tuple[str, ...] = ()
-    download: _Download | None = None
+    change: InPlaceChange = field(default_factory=InPlaceChange)
+    download: Preparation | None = None
     models: dict[str, FetchedModel] = field(default_factory=dict)
     processes: frozenset[int] = frozenset()
     """The prediction processes that load or check a model for it."""
@@ -283,8 +209,25 @@ class Updater:
         if attempt.version is None:  # a second crash could fail the requests that were requeued after the first
             self._fail(attempt, StartupError(f"a process {describe_status(status)} meanwhile"))
         elif attempt.exits >= _MAX_EXITS:
-            change = f"the new model of {', '.join(attempt.loads)}" if attempt.loads else "the new samples"
+            names = ", ".join(attempt.change.loads)
+            change = f"the new model of {names}" if names else "the new samples"
             self._fail(attempt, StartupError(f"a process with {change} {describe_status(status)} again"))
+        self._publish()
+
+    def handle_transform_exit(self, worker: int, status: int) -> None:
+        """Fail the pending version if one of its own transform workers cannot load it, or crashes again."""
+        table = self._arena.transforms
+        attempt = self._attempt
+        if attempt is None or self._versions.pending is None or not attempt.change.loads_transforms:
+            return
+        has_lost_gateway = os.waitstatus_to_exitcode(status) == DISCONNECTED_EXIT_CODE
+        if has_lost_gateway or table.find_set(worker) != self._versions.pending.worker_set:
+            return
+        attempt.exits += 1
+        if not table.was_ready[worker]:
+            self._fail(attempt, read_load_error(self._arena, worker, status))
+        elif attempt.exits >= _MAX_EXITS:
+            self._fail(attempt, StartupError(f"a worker with the new transforms {describe_status(status)} again"))
         self._publish()
 
     def abandon(self) -> None:
@@ -314,7 +257,7 @@ class Updater:
         members = self._list_untuned()
         if not members or not self._is_tuning_due():
             return None
-        return _Attempt(None, self.config, members)
+        return _Attempt(None, self.config, InPlaceChange(loads=members))
 
     def _is_tuning_due(self) -> bool:
         if os.environ.get(PROVISIONAL_VARIABLE) != TUNE_ON_DEMAND:
@@ -334,7 +277,7 @@ class Updater:
     def _advance(self, attempt: _Attempt, *, should_serve: bool) -> None:
         if attempt.config is None:
             assert attempt.version is not None, "a tuning attempt has its configuration from the start"
-            attempt.config, attempt.loads = self._file.resolve(attempt.version, self.config)
+            attempt.config, attempt.change = self._file.resolve(attempt.version, self.config)
             attempt.download = self._start_download(attempt.config)
         if attempt.download is not None:
             if (models := attempt.download.poll()) is None:
@@ -342,48 +285,58 @@ class Updater:
             self._downloaded |= {models[name].path for name in attempt.download.uncached}
             attempt.models, attempt.download = models, None
         if self._versions.pending is None:
-            # The devices have memory for two models of a member, and not for a retired one besides.
-            if len(self._versions.retired) >= (1 if attempt.loads else _MAX_RETIRED):
+            if not self._can_stage(attempt.change):
                 return
             self._stage(attempt, attempt.config)
         versions = self._versions
         assert versions.pending is not None
-        is_ready = self._has_loaded(attempt, versions.pending.number)
+        is_ready = self._has_loaded(attempt, versions.pending.number) and self._has_workers(attempt, versions.pending)
         self._versions = replace(versions, is_ready=is_ready)
         if is_ready and should_serve:
             current = replace(versions.pending, has_served=True)
             self._versions = Versions(current, retired=(*versions.retired, versions.current))
             self._serving, self.config, self._attempt = attempt.version or self._serving, attempt.config, None
             message = "serving a new version" if attempt.version else "serving on tuned engines"
-            logger.info(message, extra={"version": current.id, "loaded": attempt.loads})
+            logger.info(message, extra={"version": current.id, "loaded": attempt.change.loaded_names})
 
-    def _start_download(self, config: RuntimeConfig) -> _Download | None:
+    def _start_download(self, config: RuntimeConfig) -> Preparation | None:
         """Start fetching the files of a version that are new or have moved, if there are any."""
-        files = self._versions.current.models  # simulated members have none
-        pairs = zip(self.config.members, config.members, strict=True)
-        members = [new for old, new in pairs if old.model != new.model and new.name in files]
-        has_models = any(member.name in files for member in config.members)
-        has_new_samples = has_models and config.verification != self.config.verification
-        samples = config.verification if has_new_samples else None
-        if not members and samples is None:
-            return None
-        return _Download(members, samples, self._cache, self._close_sockets)
+        sources = list_new_files(self.config, config, self._versions.current.models)
+        return Preparation(self._arena, config, sources, self._cache, self._close_sockets) if sources else None
+
+    def _can_stage(self, change: InPlaceChange) -> bool:
+        """There is memory for two models of a member and two sets of workers, and not for retired ones besides."""
+        if change.loads_transforms and all(self._arena.transforms.is_running):
+            return False
+        return len(self._versions.retired) < (1 if change.loaded_names else _MAX_RETIRED)
+
+    def _has_workers(self, attempt: _Attempt, pending: LiveVersion) -> bool:
+        """Return whether the transform workers of a version have loaded and checked it; raise an error if late."""
+        if self._arena.transforms.has_loaded(pending.worker_set):
+            return True
+        seconds = self.config.serving.startup_timeout_ms / 1000
+        if time.monotonic() - attempt.started_at > seconds:
+            raise StartupError(
+                f"the new transforms were not loaded and checked within {seconds:g} s (startupTimeoutMs)"
+            )
+        return False
 
     def _stage(self, attempt: _Attempt, config: RuntimeConfig) -> None:
         """Make a version pending, so that the prediction processes load its models."""
         current, geometry, expanded = self._versions.current, self._arena.geometry, expand_config(config)
         models = {**current.models, **_unleased(attempt.models)}
         check_required_versions(config, models)
-        cells = {index: cell for index, cell in enumerate(expanded.cells) if cell.member in attempt.loads}
+        cells = {index: cell for index, cell in enumerate(expanded.cells) if cell.member in attempt.change.loads}
         needed = _estimate_load_bytes(current.config, config, cells.values(), models)
         if needed and needed > (free := available_memory()):
             raise OutOfMemoryError(f"the new models need about {needed >> 20} MiB, and {free >> 20} MiB are available")
         self._last_number = number = self._last_number + 1
         self._leases |= {model.path: model for model in attempt.models.values()}
         pairs = zip(config.members, current.origins, strict=True)
-        origins = tuple(number if member.name in attempt.loads else origin for member, origin in pairs)
+        origins = tuple(number if member.name in attempt.change.loads else origin for member, origin in pairs)
         version_id = attempt.version.id if attempt.version else current.id
-        pending = LiveVersion(number, version_id, expanded, origins, models, has_served=False)
+        worker_set = 1 - current.worker_set if attempt.change.loads_transforms else current.worker_set
+        pending = LiveVersion(number, version_id, expanded, origins, models, has_served=False, worker_set=worker_set)
         self._versions = replace(self._versions, pending=pending)
         has_new_samples = SAMPLES_KEY in attempt.models  # then the other cells check the models that they keep
         affected = _list_local_cells(expanded) if has_new_samples else list(cells)
@@ -397,12 +350,12 @@ class Updater:
         for text in (table.errors[process].get() for process in waiting):
             if text.startswith(f"{number} "):
                 _, code, message = text.split(" ", 2)
-                raise _rebuild_error(int(code), message)
+                raise rebuild_error(int(code), message)
         # Autotuning has no deadline: it is slow under load, and not worth the end of a process that serves.
         if waiting and attempt.version is not None and time.monotonic() - attempt.started_at > seconds:
             for pid in filter(None, (self._arena.pids[process] for process in waiting)):
                 kill(pid)  # nothing else ends the thread that loads the model
-            names = ", ".join(attempt.loads) or "verification"
+            names = ", ".join(attempt.change.loads) or "verification"
             raise StartupError(f"{names} was not ready within {seconds:g} s (startupTimeoutMs)")
         return not waiting
 
@@ -434,11 +387,6 @@ class Updater:
             reason=str(attempt.error or ""),
             needs_restart=isinstance(attempt.error, RestartRequiredError | OutOfMemoryError),
         )
-
-
-def _rebuild_error(code: int, message: str) -> EnsembleError:
-    """Return the error that another process has reported."""
-    return RestartRequiredError(message) if code == NEEDS_RESTART else error_from_exit_code(code, message)
 
 
 def _list_local_cells(config: RuntimeConfig) -> list[int]:

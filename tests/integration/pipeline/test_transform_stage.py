@@ -175,7 +175,7 @@ def test_the_workers_of_a_dead_gateway_are_replaced(start: Any, simulated: Any) 
 
 async def disconnect_workers(client: Any, is_fatal: bool) -> int:
     stage = Stage(client)
-    connections = client.stage.scheduler._workers
+    connections = client.stage.schedulers[0]._workers
     await client.until(lambda: len(connections) == 2)
     if client.life == 1:
         for connection in list(connections):
@@ -216,9 +216,9 @@ async def cancel_and_expire(client: Any) -> None:
     items = stage.count("items")
     request = asyncio.create_task(stage.request(make_item(1, seconds=1000)))
     await client.until(lambda: stage.count("items") > items)
-    (job,) = client.stage.scheduler.jobs.values()
+    (job,) = client.stage.schedulers[0].jobs.values()
     job.arrival -= client.config.serving.timeout_ms / 1000
-    client.stage.scheduler._expire(job)  # as its timer does
+    client.stage.schedulers[0]._expire(job)  # as its timer does
     outcome, _ = await request
     assert (outcome.verdict, outcome.missing) == (Verdict.TIMED_OUT, {})
     await stage.check(make_item(2), make_item(3), make_item(4))

@@ -2,12 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,18 +13,16 @@ import yaml
 from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
+from support.watching import WatchedFolder
 
 OTHER, RETRAINED, PERMUTED = 0.5 * MATRIX, 1.2 * MATRIX, np.roll(MATRIX, 1, axis=1)
 
 
-class Project:
-    """A manifest with the members a and b, and the log of the command that serves it."""
+class Project(WatchedFolder):
+    """A manifest with the members a and b."""
 
     def __init__(self, folder: Path) -> None:
-        self.file, self._log, self._offset = folder / "ensemble.yaml", folder / "log", 0
-        self._port = free_ports(1)[0]
-        self.url = f"http://127.0.0.1:{self._port}"
-        self.environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache"), "ENSEMBLES_KEY": ""}
+        super().__init__(folder)
         for name, matrix in {"a": MATRIX, "b": OTHER, "retrained": RETRAINED, "permuted": PERMUTED}.items():
             write_classifier(folder / f"{name}.onnx", matrix)
 
@@ -49,26 +41,6 @@ class Project:
         } | spec
         head = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "ensemble"}}
         self.file.write_text(yaml.safe_dump(head | {"spec": spec}))
-
-    @contextmanager
-    def serve(self) -> Iterator[subprocess.Popen[bytes]]:
-        command = [sys.executable, "-m", "ensemblectl", "up", self.file, "--port", self._port, "--watch"]
-        with self._log.open("w") as log:
-            self._offset, process = 0, subprocess.Popen(map(str, command), stderr=log, env=self.environment)
-        try:
-            yield process
-        finally:
-            process.terminate()
-            process.wait(60)
-
-    def expect(self, *texts: str) -> None:
-        """Wait until the log has these texts, in order, after the last expected one."""
-        deadline = time.monotonic() + 90
-        for text in texts:
-            while (found := self._log.read_text().find(text, self._offset)) < 0:
-                assert time.monotonic() < deadline, f"no {text!r} in\n{self._log.read_text()}"
-                time.sleep(0.02)
-            self._offset = found + len(text)
 
 
 def test_edits_are_applied_or_rejected_without_a_failed_request(tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ An item takes three steps before it is queued for a worker:
 3. It holds its reservation until it has ended and no worker has it any more. A worker may need minutes to notice that
    an item was cancelled, and a retry after a crash needs the memory again.
 
-The sum of the reservations never exceeds the budget, which all workers of one gateway share.
+The sum of the reservations never exceeds the budget, which all workers of one gateway share. During an in-place update
+that includes both sets of workers.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ class MemoryAdmission:
         self._unestimated: list[Task] = []
         self._waiting: list[Task] = []
         self._admitted: list[Task] = []
+        self.other_set: MemoryAdmission | None = None
+        """The admission of the other set of workers."""
 
     def add_tasks(self, tasks: Iterable[Task]) -> None:
         """Queue the items of a new request for their estimates."""
@@ -53,11 +56,18 @@ class MemoryAdmission:
         ]
         free_bytes = self._budget_bytes - sum(map(_get_memory_bytes, self._admitted))
         self._waiting = _sort_live_tasks(self._waiting)
+        if self._waiting and self.other_set is not None:
+            free_bytes -= self.other_set.count_claimed_bytes(before=self._waiting[0].job.arrival)
         while self._waiting and _get_memory_bytes(self._waiting[0]) <= free_bytes:
             task = self._waiting.pop(0)
             free_bytes -= _get_memory_bytes(task)
             self._admitted.append(task)
             yield task
+
+    def count_claimed_bytes(self, before: float) -> int:
+        """Return the reserved memory, with that of the next waiting item if it has arrived before some time."""
+        earlier = [task for task in self._waiting[:1] if task.job.arrival < before]
+        return sum(map(_get_memory_bytes, (*self._admitted, *earlier)))
 
 
 def _get_memory_bytes(task: Task) -> int:

@@ -6,7 +6,7 @@ import math
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -55,6 +55,30 @@ class TaskResult:
         return sum(values.nbytes for tensors in groups for values in tensors.values())
 
 
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One item of a request."""
+
+    shapes: InputShapes
+    inputs: Sequence[Array]
+    """Its part of each `ItemLease.input`."""
+
+    @property
+    def sizes(self) -> list[int]:
+        """The bytes of each input."""
+        return [sum(map(len, data)) if data.dtype == object else data.nbytes for data in self.inputs]
+
+
+class RowObserver(Protocol):
+    """Follows the rows of a background request through the members."""
+
+    def record_submission(self, rows: RowLease) -> None:
+        """Receive filled rows before the members do."""
+
+    def record_outputs(self, rows: RowLease, *, has_all_members: bool) -> None:
+        """Receive predicted rows. They are valid only during the call."""
+
+
 def measure_inputs(signature: ItemSignature, items: int, shapes: InputShapes, sizes: Sequence[int]) -> list[int]:
     """Return the bytes of each input of a request. `sizes` is read only for files and unpadded texts."""
     return [
@@ -90,6 +114,7 @@ class ItemLease:
         self.unknown_categories: dict[str, dict[str, list[int]]] = {}
         self.on_predicted: Callable[[int, RowLease], None] | None = None
         """If the transforms keep the outputs: called with each task's first item and its predicted rows."""
+        self.observer: RowObserver | None = None
         self.is_released = False
         self._signature = signature
         self._is_batched = is_batched
@@ -110,6 +135,24 @@ class ItemLease:
         For unpadded texts, it is the view of a flat array of `bytes` objects.
         """
         return self._inputs[index].data
+
+    def view_item(self, index: int) -> Item:
+        """Return one item. It refers to the memory of this lease, which stays valid after the release."""
+        inputs = []
+        for shape, data in zip(self.shapes, self._inputs, strict=True):
+            if shape is None:
+                sizes = [_FILE_LENGTH.size + len(file) for file in _split_files(data)]
+                start = sum(sizes[:index])
+                inputs.append(data[start : start + sizes[index]])
+            else:
+                size = len(data) // self.rows
+                inputs.append(data[index * size : (index + 1) * size])
+        return Item(tuple(self.shapes), inputs)
+
+    def write_items(self, items: Sequence[Item]) -> None:
+        """Fill the inputs with items of other leases."""
+        for index, data in enumerate(self._inputs):
+            np.concatenate([item.inputs[index] for item in items], out=data)
 
     def list_task_inputs(self) -> list[Tensors]:
         """Return views of the inputs: for each item, or with a batch axis for each slice of `task_items`."""

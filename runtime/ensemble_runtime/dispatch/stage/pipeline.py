@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
@@ -21,6 +22,7 @@ from ensemble_runtime.dispatch.stage.leases import InputShapes, ItemLease, measu
 from ensemble_runtime.dispatch.stage.scheduler import StageScheduler
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import TransformLink
+from ensemble_runtime.shm.transform_table import WORKER_SETS
 
 _SMALL_REQUEST_BYTES = 2**18
 """Such requests do not wait for the memory that large ones hold. `serving.queueRequests` bounds them."""
@@ -49,6 +51,8 @@ class TransformStage:
         """Called when a lease has been released."""
         self.before_submit: Callable[[Any], None] | None = None
         """Receives each filled lease of a row pipeline before it is submitted."""
+        self.on_answered: Callable[[ItemLease], None] | None = None
+        """Receives the lease of each request of a client that has succeeded."""
         self._current: Pipeline[Any] | None = None
         self._is_batched = is_batched(config.transforms or ())
         self._max_requests = config.serving.queue_requests
@@ -57,20 +61,26 @@ class TransformStage:
         self._published_requests = arena.transforms.requests
         self._gateway = gateway
         self._published_requests[gateway] = 0
-        self.scheduler = StageScheduler(arena, link, loop, self.max_items, self._budget)
+        self.schedulers = [StageScheduler(arena, loop, self.max_items, self._budget) for _ in range(WORKER_SETS)]
+        """By set of workers. A candidate that hangs therefore holds back no request of the current version."""
+        self.schedulers[0].share_memory_budget(self.schedulers[1])
+        loop.add_reader(link.gateway_end.fileno(), self._accept_worker, arena, link)
         self._task_items = self.max_items if self._is_batched else 1
         if _has_sliced_requests(config):
-            self._task_items = self.scheduler.slice_rows
+            self._task_items = self.schedulers[0].slice_rows
             self.max_items = MAX_TABLE_ROWS  # the arena holds only a slice
 
-    def wrap(self, rows: Pipeline[Any]) -> ItemPipeline:
+    def wrap(self, rows: Pipeline[Any], worker_set: int = 0) -> ItemPipeline:
         """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
         self._current = rows
-        return ItemPipeline(self, rows)
+        return ItemPipeline(self, rows, worker_set)
 
     def has_earlier_requests(self) -> bool:
         """Return whether a request may still submit rows to an earlier version, although it may hold none now."""
-        return any(job.pipeline is not self._current for job in self.scheduler.jobs.values())
+        for scheduler in self.schedulers:
+            if any(job.pipeline is not self._current for job in scheduler.jobs.values()):
+                return True
+        return False
 
     def lease(self, items: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
         """Allocate memory for the inputs of a request. `sizes` has the bytes of files and unpadded texts.
@@ -103,10 +113,19 @@ class TransformStage:
         if lease.is_released:
             return
         lease.is_released = True
-        self.scheduler.cancel(lease)
+        for scheduler in self.schedulers:
+            if lease in scheduler.jobs:
+                scheduler.cancel(lease)
         self._count(-1, -lease.size)
         if self.on_capacity is not None:
             self.on_capacity()
+
+    def _accept_worker(self, arena: Arena, link: TransformLink) -> None:
+        try:
+            worker, pid, connection = link.accept()
+        except BlockingIOError:
+            return
+        self.schedulers[arena.transforms.find_set(worker)].add_worker(worker, pid, connection)
 
     def _count(self, requests: int, size: int) -> None:
         self.in_flight += requests
@@ -117,11 +136,12 @@ class TransformStage:
 class ItemPipeline:
     """The stage at one version. See `port.Pipeline` for the methods."""
 
-    def __init__(self, stage: TransformStage, rows: Pipeline[Any]) -> None:
+    def __init__(self, stage: TransformStage, rows: Pipeline[Any], worker_set: int) -> None:
         self.rows = rows
         self.config = rows.config
         self.max_rows = stage.max_items
         self._stage = stage
+        self._scheduler = stage.schedulers[worker_set]
 
     @property
     def in_flight(self) -> int:
@@ -138,7 +158,9 @@ class ItemPipeline:
         wanted = signature.default_outputs
         if options.outputs is not None:
             wanted = frozenset(signature.outputs[index].name for index in options.outputs)
-        self._stage.scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)
+        if self._stage.on_answered is not None and not options.is_background:
+            done = partial(self._report_outcome, lease, done)
+        self._scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)
 
     def cancel(self, lease: ItemLease) -> None:
         """See `port.Pipeline.cancel`."""
@@ -151,6 +173,11 @@ class ItemPipeline:
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
         return self.rows.health()
+
+    def _report_outcome(self, lease: ItemLease, done: Callable[[Outcome], None], outcome: Outcome) -> None:
+        done(outcome)
+        if outcome.answered and self._stage.on_answered is not None:
+            self._stage.on_answered(lease)
 
     def _call_before_submit(self, lease: Any) -> None:
         if self._stage.before_submit is not None:

@@ -11,6 +11,7 @@ import itertools
 import logging
 import socket
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -46,7 +47,6 @@ from ensemble_runtime.shm.transform_channel import (
     Offer,
     Reply,
 )
-from ensemble_runtime.shm.transform_link import TransformLink
 from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
 
 logger = logging.getLogger(__name__)
@@ -64,18 +64,15 @@ _VERDICTS: dict[type[EnsembleError], Verdict] = {
 
 
 class StageScheduler:
-    """The state machine of the stage. All methods run on the gateway's event loop, and none blocks."""
+    """The state machine for one set of workers. All methods run on the gateway's event loop, and none blocks."""
 
-    def __init__(
-        self, arena: Arena, link: TransformLink, loop: asyncio.AbstractEventLoop, max_rows: int, max_result_bytes: int
-    ) -> None:
+    def __init__(self, arena: Arena, loop: asyncio.AbstractEventLoop, max_rows: int, max_result_bytes: int) -> None:
         """`max_result_bytes` limits the results of a request with several items."""
         config = arena.config
         self.jobs: dict[ItemLease, Job] = {}
         """The requests that have no outcome yet."""
         self._table = arena.transforms
         self._has_categories = arena.gateway_tables.unknown_categories.is_used
-        self._link = link
         self._loop = loop
         self._max_result_bytes = max_result_bytes
         self._is_batched = is_batched(config.transforms or ())
@@ -98,8 +95,13 @@ class StageScheduler:
         self._numbers = itertools.count()
         self._is_step_due = False
         self._capacity_poll: asyncio.TimerHandle | None = None
-        loop.add_reader(link.gateway_end.fileno(), self._accept_worker)
         self._close_exited_workers()
+
+    def share_memory_budget(self, other: StageScheduler) -> None:
+        """Admit the items of both schedulers within one budget, if the transforms have one."""
+        if self._admission is not None and other._admission is not None:
+            self._admission.other_set = other._admission
+            other._admission.other_set = self._admission
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -371,6 +373,9 @@ class StageScheduler:
         chunk.state = ChunkState.PREDICTING
         if not options.is_background:
             job.before_submit(chunk.lease)
+        elif job.lease.observer is not None:
+            job.lease.observer.record_submission(chunk.lease)
+            options = replace(options, individually=True)
         job.pipeline.submit(chunk.lease, options, partial(self._handle_outcome, chunk))
 
     def _handle_outcome(self, chunk: Chunk, outcome: Outcome) -> None:
@@ -383,13 +388,19 @@ class StageScheduler:
             self._end_job(task.job, outcome)
             return
         task.job.record_outcome(outcome)
+        if task.job.lease.observer is not None:
+            has_all_members = chunk.member is None and not outcome.missing
+            task.job.lease.observer.record_outputs(chunk.lease, has_all_members=has_all_members)
         if self._has_categories[0] and not task.job.options.is_background:
             record_unknown_categories(chunk, is_batched=self._is_batched)
         if self._keeps_outputs:
             if task.job.lease.on_predicted is not None:
                 task.job.lease.on_predicted(task.first_item, chunk.lease)
             self._copy_outputs(chunk, outcome)
-            return
+        else:
+            self._merge_predicted_chunks(task)
+
+    def _merge_predicted_chunks(self, task: Task) -> None:
         for earliest in task.chunks:
             if earliest.state is ChunkState.PREDICTED:
                 earliest.state = ChunkState.MERGING
@@ -488,11 +499,8 @@ class StageScheduler:
             self._queue.add_retry(task)
         self._request_step()
 
-    def _accept_worker(self) -> None:
-        try:
-            number, pid, connection = self._link.accept()
-        except BlockingIOError:
-            return
+    def add_worker(self, number: int, pid: int, connection: socket.socket) -> None:
+        """Take the connection of a worker that has loaded the transforms."""
         worker = WorkerConnection(number, pid, self._handle_reply, self._handle_lost_worker)
         connecting = self._loop.create_task(self._connect_worker(worker, connection))
         self._connecting.add(connecting)
@@ -507,6 +515,8 @@ class StageScheduler:
     def _close_exited_workers(self) -> None:
         """Close connections that outlive their worker, because a process that a transform forked has inherited them."""
         self._loop.call_later(_EXIT_POLL_SECONDS, self._close_exited_workers)
+        if self._admission is not None and self.jobs:  # the other set of workers frees memory without a callback
+            self._request_step()
         for worker in self._workers:
             if self._table.pids[worker.worker] != worker.pid:
                 worker.abort()

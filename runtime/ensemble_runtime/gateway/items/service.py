@@ -72,7 +72,7 @@ class ItemService(InferenceService):
         return super().stage_inputs(request, lease)
 
     def sample_request(self, lease: Lease) -> None:
-        """Do nothing. The analysis compares rows, which the transform stage passes to `sample_inputs` itself."""
+        """Do nothing. The transform stage itself passes items or rows to the analysis."""
 
 
 def _measure_texts(request: InferRequest, index: int) -> int:

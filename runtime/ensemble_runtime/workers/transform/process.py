@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
@@ -17,7 +17,6 @@ from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, TransformLink
-from ensemble_runtime.storage.cache import FetchedModel
 from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
@@ -30,23 +29,27 @@ _GIL_SWITCH_SECONDS = 2e-4
 """A short step waits this long for the GIL each time it needs it, while another thread runs Python code."""
 
 
-def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: Mapping[str, FetchedModel]) -> int:
-    """Load the transforms, and serve one gateway until it exits.
+def run_transform_worker(arena: Arena, link: TransformLink, worker: int) -> int:
+    """Load the transforms of the version that needs this worker, and serve one gateway until it exits.
 
     Raises:
         EnsembleError: A transform cannot be loaded, or differs from the samples. The message is in the arena too.
     """
     hide_gpus()
-    config = arena.config
     table = arena.transforms
+    version = arena.versions.read().find_worker_version(table.find_set(worker))
+    if version is None:  # it was withdrawn while this process started
+        return 0
+    config = version.config
+    files = version.models
     cores = min(len(os.sched_getaffinity(0)), core_quota())
     # A pool's threads wait for each other, so those that a transform does not size itself avoid the cells' cores.
     cell_cores = sum(thread_count(device) for device in config.devices)
     limit_threads(max(1, int((cores - cell_cores) // table.count)))
     try:
         chain = load_chain(config, files, threads=max(1, int(cores // table.count)))
-        # All workers load the same files. One that restarts must not take a serving replica down.
-        if worker == 0 and not table.was_ready[worker]:
+        # All workers of a set load the same files. One that restarts must not take a serving replica down.
+        if worker % table.count == 0 and not table.was_ready[worker]:
             check_transforms(chain, config, files)
     except EnsembleError as error:
         table.load_errors[worker].set(str(error))

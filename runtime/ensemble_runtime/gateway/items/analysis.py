@@ -1,0 +1,192 @@
+"""Mirrors the items of live requests through all steps of two versions, and records how their results compare.
+
+Only requests that have succeeded are copied, so a client's bad item neither counts nor crashes a worker again. The
+copies are `is_background`, so no response, request metric or prediction log includes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
+from ensemble_runtime.dispatch.batching import Batcher
+from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.dispatch.stacking import add_stacking
+from ensemble_runtime.dispatch.stage.leases import Item, ItemLease
+from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline, TransformStage
+from ensemble_runtime.evaluation.agreement import Outputs
+from ensemble_runtime.evaluation.live_agreement import MirrorResult
+from ensemble_runtime.gateway.analysis import MAX_BYTES, MAX_ROWS, MIN_PAUSE_SECONDS, Mirror, time_versions
+from ensemble_runtime.gateway.service import InferenceService
+from ensemble_runtime.shm.analysis_table import AnalysisTable
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.versions import Versions
+
+_PAUSE_FACTOR = 2
+"""The pause after a comparison, as a multiple of its duration. That includes the time in queues, so load extends it."""
+_TRANSFORM_ERRORS = (Verdict.BAD_ITEM, Verdict.ITEM_TOO_LARGE, Verdict.TRANSFORM_FAILED)
+
+
+def needs_whole_requests(versions: Versions) -> bool:
+    """Return whether only the results show what a candidate changes.
+
+    Behind unchanged built-in transforms, the combined rows show it too, and one scan has hundreds of them. They are
+    also the better measure if the result is an encoded file, which can only be equal or not.
+    """
+    assert versions.candidate is not None
+    config = versions.current.config
+    options = [transform.parse_options() for transform in config.transforms or ()]
+    has_new_files = versions.candidate.worker_set != versions.current.worker_set
+    if has_new_files or not rule_traits(config.combination.rule).combines:
+        return True
+    returns_files = any(spec.is_file for spec in config.request_signature.outputs)
+    return any(transform.runs_code for transform in options) and not returns_files
+
+
+class _FirstRows:
+    """Records the members' times and outputs for the first rows of a mirrored request; see `leases.RowObserver`."""
+
+    def __init__(self, config: RuntimeConfig, table: AnalysisTable, gateway: int) -> None:
+        self._config = config
+        self._table = table
+        self._gateway = gateway
+        self._rows: RowLease | None = None
+        self.seconds: dict[str, float] = {}
+        self.outputs: dict[str, Outputs] = {}
+
+    def record_submission(self, rows: RowLease) -> None:
+        if self._rows is None:
+            self._rows = rows
+            np.asarray(self._table.nanoseconds[self._gateway])[:] = 0
+            self._table.slots[self._gateway] = rows.slot + 1
+
+    def record_outputs(self, rows: RowLease, *, has_all_members: bool) -> None:
+        if rows is not self._rows:
+            return
+        self._table.slots[self._gateway] = 0
+        for index in self._config.combined_members:
+            name = self._config.members[index].name
+            self.seconds[name] = self._table.nanoseconds[self._gateway][index] / 1e9
+            if has_all_members:
+                self._copy_outputs(rows, name)
+
+    def _copy_outputs(self, rows: RowLease, member: str) -> None:
+        outputs = [rows.member_output(member, index) for index in range(len(self._config.outputs))]
+        if sum(values.nbytes for values in outputs) <= MAX_BYTES:  # the copy blocks the event loop
+            self.outputs[member] = [values.copy() for values in outputs]
+
+
+class ItemMirror(Mirror):
+    """Compares what the clients of the two versions would get."""
+
+    def __init__(
+        self,
+        service: InferenceService,
+        arena: Arena,
+        batcher: Batcher,
+        versions: Versions,
+        gateway: int,
+        stage: TransformStage,
+    ) -> None:
+        super().__init__(service, arena, versions, gateway)
+        assert versions.candidate is not None
+        self._stage = stage
+        self._pipelines = [
+            ItemPipeline(stage, add_stacking(batcher.at(version)), version.worker_set)
+            for version in (versions.current, versions.candidate)
+        ]
+        self._keeps_outputs = keeps_outputs(arena.config)
+        self._batch_items = min(self._max_rows, stage.max_items) if is_batched(arena.config.transforms or ()) else 1
+        self._items: list[Item] = []
+        self._held_bytes = 0
+        """The size of the requests to whose memory `_items` refer."""
+
+    def _set_sampling(self, *, is_enabled: bool) -> None:
+        self._stage.on_answered = self._sample if is_enabled else None
+
+    def _sample(self, lease: ItemLease) -> None:
+        is_full = len(self._items) >= MAX_ROWS or self._held_bytes >= MAX_BYTES
+        fits_batch = self._batch_items == 1 or not self._items or self._items[0].shapes == tuple(lease.shapes)
+        if is_full or not fits_batch:
+            return
+        count = min(lease.rows, MAX_ROWS - len(self._items))
+        self._items += map(lease.view_item, random.sample(range(lease.rows), count))
+        self._held_bytes += lease.size
+        self._has_rows.set()
+
+    async def _analyze_sample(self) -> None:
+        items = self._items
+        self._items = []
+        self._held_bytes = 0
+        for first in range(0, len(items), self._batch_items):
+            started = time.perf_counter()
+            await self._analyze(items[first : first + self._batch_items])
+            if self._has_failed():
+                return
+            await asyncio.sleep(max(MIN_PAUSE_SECONDS, _PAUSE_FACTOR * (time.perf_counter() - started)))
+
+    async def _analyze(self, items: Sequence[Item], *, is_retry: bool = False) -> None:
+        current, candidate = await time_versions(
+            [partial(self._predict, pipeline, items) for pipeline in self._pipelines]
+        )
+        if isinstance(current, Outcome):
+            return
+        if isinstance(candidate, MirrorResult):
+            await self._record(current, candidate)
+        elif candidate.verdict in _TRANSFORM_ERRORS:
+            self._fail(len(items), candidate.message)
+        elif candidate.verdict is not Verdict.TIMED_OUT:
+            self._check_members(len(items), candidate.missing, suspects=candidate.missing)
+        elif is_retry:
+            self._fail(len(items), "it exceeded timeoutMs twice")
+        else:  # a burst of requests may have caused it
+            await self._analyze(items, is_retry=True)
+
+    async def _lease(self, items: Sequence[Item]) -> ItemLease:
+        """Wait for capacity that no client's request is waiting for."""
+        sizes = [sum(sizes) for sizes in zip(*(item.sizes for item in items), strict=True)]
+        while True:
+            with suppress(OverloadedError):
+                if not self._service.queue.entries:
+                    return self._stage.lease(len(items), items[0].shapes, sizes)
+            await asyncio.sleep(MIN_PAUSE_SECONDS)
+
+    async def _predict(self, pipeline: ItemPipeline, items: Sequence[Item]) -> MirrorResult | Outcome:
+        """Run items through all steps of a version. Return the result, or else the failure."""
+        config = pipeline.config
+        first_rows = _FirstRows(config, self._table, self._gateway)
+        members = len(config.combined_members)
+        options = RequestOptions(min_members=members, individually=self._keeps_outputs, is_background=True)
+        done: asyncio.Queue[Outcome] = asyncio.Queue()
+        lease = await self._lease(items)
+        try:
+            lease.write_items(items)
+            lease.observer = first_rows
+            pipeline.submit(lease, options, done.put_nowait)
+            outcome = await done.get()
+        finally:
+            self._table.slots[self._gateway] = 0
+            pipeline.release(lease)
+        if outcome.verdict is not Verdict.COMPLETE:
+            return outcome
+        return await asyncio.to_thread(self._read_result, lease, first_rows)
+
+    def _read_result(self, lease: ItemLease, first_rows: _FirstRows) -> MirrorResult:
+        indices = [index for index, spec in enumerate(self._stage.signature.outputs) if not spec.on_request]
+        served = [np.asarray(lease.output(index)) for index in indices]
+        if not self._keeps_outputs:
+            return MirrorResult(served, first_rows.outputs, first_rows.seconds, is_postprocessed=True)
+        members = {}
+        for name in first_rows.seconds:
+            members[name] = [np.asarray(lease.member_output(name, index)) for index in indices]
+        return MirrorResult(served, members, first_rows.seconds)
