@@ -44,7 +44,7 @@ _SERVING_FIELDS = ("quorum", "timeout_ms", "member_timeout_ms")
 _ESTIMATES = {"predicted_rows_per_second", "under_load_requests"}
 """Fields that the plan derives. A runtime keeps those that it started with."""
 _SIGNATURE_FIELDS = {"inputs", "outputs"}
-_ENVIRONMENT_FIELDS = {"trainedWith", "image", "env"}
+_ENVIRONMENT_FIELDS = {"trainedWith", "image", "imageVariant", "env"}
 
 FieldPath = tuple[str | int, ...]
 

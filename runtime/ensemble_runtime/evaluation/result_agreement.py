@@ -38,20 +38,11 @@ def flatten_result(specs: Sequence[TensorSpec], outputs: Sequence[Array]) -> Lea
         values = np.asarray(output)
         if isinstance(spec, ItemSpec) and spec.is_file:
             leaves[spec.name,] = np.array(values.tobytes(), object)
-        elif spec.text and values.size == 1:
-            leaves.update(_flatten_value((spec.name,), _parse_text(values.item())))
+        elif isinstance(spec, ItemSpec) and spec.is_json:
+            leaves.update(_flatten_value((spec.name,), json.loads(values.item())))
         else:
             leaves[spec.name,] = values
     return leaves
-
-
-def _parse_text(text: bytes | str) -> object:
-    """Return the object or array that a text holds as JSON, or else the text."""
-    try:
-        value = json.loads(text)
-    except ValueError:
-        return text
-    return value if isinstance(value, dict | list) else text
 
 
 def _flatten_value(path: Path, value: object) -> Iterator[tuple[Path, Array]]:

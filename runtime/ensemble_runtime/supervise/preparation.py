@@ -21,6 +21,7 @@ from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import RestartRequiredError, has_new_transform_files, list_version_files
 from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
+from ensemble_runtime.devices.binding import hide_gpus
 from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import EnsembleError, ModelUnavailableError
 from ensemble_runtime.explanations.background import read_background
@@ -150,6 +151,7 @@ def _check_kept_steps(arena: Arena, config: RuntimeConfig, new_files: Mapping[st
     # The signal's default action also ends code that hangs in a library.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.setitimer(signal.ITIMER_REAL, config.serving.startup_timeout_ms / 1000)
+    hide_gpus()
     limit_threads(1)
     current = arena.versions.read().current
     files = {**current.models, **new_files}

@@ -9,6 +9,8 @@ runs a step also checks it, before the replica becomes ready:
 - each cell checks its members (`workers.self_check`),
 - the combiner checks the rule (`rule`).
 
+An in-place update passes the same checks before it serves; see `supervise.preparation`.
+
 No step gets what an earlier one has just computed. A mismatch therefore names its step, and a member's rounding cannot
 flip a result. Each step has its own digest (`digests`), so an edit of the manifest leaves the other steps checked. A
 step that has changed, or whose difference the `clock` explains, serves and is logged as unverified.

@@ -46,6 +46,7 @@ class TransformCheck:
         self._last_step = "function 'combine'" if is_saved else "the postprocessing"
         self._rows = [PairedValues(spec.name) for spec in chain.row_signature.inputs]
         self._results: dict[str, PairedValues] = {}
+        self._json_names = {spec.name for spec in chain.signature.outputs if spec.is_json}
         self._failures: dict[tuple[str, bool], StepMismatch] = {}
         self._next_record = 0
         self.checked_records = 0
@@ -71,7 +72,7 @@ class TransformCheck:
             return
 
         for name, values in request.results.items():
-            paired = self._results.setdefault(name, PairedValues(name))
+            paired = self._results.setdefault(name, PairedValues(name, is_json=name in self._json_names))
             for record, expected, actual in zip(records, values, replay.results[name], strict=True):
                 paired.add(record, expected, actual)
 

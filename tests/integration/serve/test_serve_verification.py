@@ -336,3 +336,15 @@ def test_changed_rule_serves_unverified(ensemble):
 
     ensemble.server.until(lambda: '"message": "ready"' in ensemble.server.log.read_text())
     assert "the rule is unverified" in ensemble.server.log.read_text()
+
+
+def test_update_checks_the_rule_against_new_samples(ensemble):
+    store_combined(ensemble, (predict(0) + predict(1)) / 2)
+    ensemble.start()
+    ensemble.check_predictions(0, 1)
+
+    store_combined(ensemble, predict(0))
+    state = ensemble.apply("wrong")
+
+    assert state["current"] == "first"
+    assert "the rule Mean does not match" in state["reason"]

@@ -6,7 +6,8 @@ import http.client
 import json
 import os
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -86,12 +87,15 @@ class Pushed:
         manifest.write_text(printed)
         return manifest
 
-    def deploy(self, release: Release, records: object) -> None:
-        """Apply a release, wait until it alone serves, and check its predictions."""
+    def apply(self, release: Release) -> None:
         try:
             self._cluster.plane.kubectl("apply", "-f", str(release.manifest), namespace=self.space.namespace)
         except subprocess.CalledProcessError as error:
             raise AssertionError(error.stderr) from None
+
+    def deploy(self, release: Release, records: object) -> None:
+        """Apply a release, wait until it alone serves, and check its predictions."""
+        self.apply(release)
         for condition in ("UpToDate", "Ready"):
             self.space.wait(self.name, condition, "True", _ROLLOUT_SECONDS)
         wait_for(self._has_no_terminating_pod, f"the old pods of {self.name} are gone")
@@ -102,11 +106,17 @@ class Pushed:
         """Deploy `retrained` and then `serving` again, under a load of which no request may fail."""
         predictions = read_json(self._predict_url, {"instances": records})["predictions"]
         assert not retrained.is_correct(predictions), "the releases must differ"
-        with _RecordLoad(self._predict_url, records, (serving, retrained)) as load:
-            load.more(4)
+        with self.send_load(records, (serving, retrained)) as load:
             for release in (retrained, serving):
                 self.deploy(release, records)
                 load.more(4)
+
+    @contextmanager
+    def send_load(self, records: object, releases: Sequence[Release]) -> Iterator[Load]:
+        """Send requests during the block. Each must get the predictions of one of the releases."""
+        with _RecordLoad(self._predict_url, records, releases) as load:
+            load.more(4)
+            yield load
         assert not load.failures, load.summary()
 
     @property

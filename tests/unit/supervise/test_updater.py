@@ -107,3 +107,24 @@ def test_downloads_leave_the_cache_when_no_version_uses_them(scene: Scene, tmp_p
             step()
         server.shutdown()
     assert [path.read_bytes() for path in tmp_path.glob("sha256/*/*") if not path.suffix] == [b"third"]
+
+
+def test_transforms_that_never_load_fail_their_version(tmp_path: Path) -> None:
+    def configure(code: bytes):
+        file = tmp_path / f"{code.decode()}.py"
+        file.write_bytes(code)
+        files = {"code": {"uri": file.as_uri(), "sha256": hashlib.sha256(code).hexdigest()}}
+        transform = {"type": "Python", "allowCode": True, "files": files, "options": {"className": "Scale"}}
+        return make_config(transforms=[transform], serving={"startupTimeoutMs": 100})
+
+    base, file = configure(b"old"), tmp_path / "update"
+    updater = updates.Updater(updates.UpdateFile(file, base), tmp_path)
+    with arena_of(base) as (arena, doorbells):
+        updater.attach(arena, doorbells, {}, lambda: None)
+        file.write_text(Update(current=Version.of(configure(b"new"), "1")).model_dump_json())
+        while arena.versions.read().state.phase != "Failed":
+            assert arena.versions.read().state.current is None
+            time.sleep(0.005)
+            updater.step()
+        assert "startupTimeoutMs" in arena.versions.read().state.reason
+        assert arena.versions.read().find_worker_version(1) is None

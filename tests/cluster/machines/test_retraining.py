@@ -1,0 +1,80 @@
+"""`save`, `push` and `kubectl apply` update an ensemble that has no spare device, without a restart."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ensemble_operator.manifests import labels
+from support.main_job import Workspace
+from support.retrained import Trainings
+from support.stores import RunningStore
+from support.testbed import images
+from support.testbed.cluster import Cluster
+from support.testbed.machines import Machines
+from support.testbed.pushed import Pushed, Release
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+
+
+@pytest.fixture
+def custom_code(cluster: Cluster) -> Iterator[None]:
+    cluster.chart.install(flags=["--set", "allowCustomCode=true"])
+    yield
+    cluster.chart.install()
+
+
+def list_containers(ensemble: Pushed) -> set[tuple[str, int]]:
+    """Return the UID and the restart count of each serving pod."""
+    containers = set()
+    for pod in ensemble.space.items("pods", ensemble.name):
+        if pod["metadata"]["labels"][labels.COMPONENT] == labels.SERVING:
+            containers.add((pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]))
+    return containers
+
+
+@pytest.mark.usefixtures("custom_code")
+def test_good_version_is_promoted_and_bad_one_rejected_in_the_same_pod(
+    machines: Machines, cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
+) -> None:
+    trainings = Trainings(tmp_path / "trainings", ["1", "2", "3-sign"])
+    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path / "price")
+    # The download sidecar takes a little of the node's other half, so no second device fits.
+    cores = machines.nodes["node-2"].allocatable("cpu") // 2
+    settings = {
+        "devices": {"kinds": ["CPU"], "max": 1, "cpuCoresPerDevice": cores},
+        "placement": {"nodeSelector": {"kubernetes.io/hostname": "node-2"}},
+        "rollout": {"analysis": {"minRows": 200, "minAgreement": 0.8}},
+    }
+
+    with Pushed(cluster, room, "price", workspace) as price:
+
+        def push(version: str) -> Release:
+            trainings.copy(version, workspace.folder, **settings)
+            # The image has another pandas, which these functions do not depend on.
+            manifest = price.push(bucket, "--image", images.RUNTIME)
+            return Release(manifest, lambda predictions: trainings.identify(predictions) == version)
+
+        first, good, bad = map(push, ("1", "2", "3-sign"))
+        price.deploy(first, trainings.records)
+        containers = list_containers(price)
+        assert len(containers) == 1
+
+        with price.send_load(trainings.records, [first, good]):
+            price.deploy(good, trainings.records)
+        rollout = price.space.status("price")["rollout"]
+        assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
+        assert set(rollout["estimatedMembers"]) == {"ridge", "linear"}, "a device was free for profiling"
+
+        with price.send_load(trainings.records, [good]):
+            price.apply(bad)
+            price.space.wait("price", "Stalled", "True", 600)
+        rollout = price.space.status("price")["rollout"]
+        assert (rollout["phase"], rollout["analysis"]["reason"]) == ("RolledBack", "LowAgreement")
+
+        with price.send_load(trainings.records, [good, first]):
+            price.deploy(first, trainings.records)
+        assert list_containers(price) == containers
