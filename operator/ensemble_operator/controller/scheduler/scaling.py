@@ -361,7 +361,7 @@ def _recover_scale(shapes: Mapping[int, Shape], ready: Container[int], settings:
 
 def _make_feasible(scale: Scale, sizes: _Sizes, settings: Autoscaling) -> Scale:
     """Return the scale or, if its size is no longer possible, about as many devices in the nearest size."""
-    if sizes.get_rate((scale.devices, scale.idle)) is not None:
+    if sizes.get_rate(Shape(scale.devices, scale.idle)) is not None:
         return scale
     if scale.idle and sizes.idle_devices:
         return replace(scale, devices=sizes.idle_devices)
