@@ -86,7 +86,9 @@ def _convert(node: Mapping[str, Any], definitions: Mapping[str, Any], validation
     for values in (node.get("additionalProperties"), *node.get("patternProperties", {}).values()):
         if isinstance(values, Mapping):  # a structural schema can constrain keys only in CEL
             out["additionalProperties"] = _convert(values, definitions, validations)
-    return {key: out[key] for key in (*(k for k in sorted(out) if k not in _LAST), *(k for k in _LAST if k in out))}
+    keys = [key for key in sorted(out) if key not in _LAST]
+    keys += [key for key in _LAST if key in out]
+    return {key: out[key] for key in keys}
 
 
 def _pop_float_bounds(out: dict[str, Any]) -> Iterator[Validation]:

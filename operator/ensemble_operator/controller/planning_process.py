@@ -42,8 +42,11 @@ class Delta(Generic[K, V]):
 
 def compute_delta(before: Mapping[K, V], now: Mapping[K, V]) -> Delta[K, V]:
     """Return the changes from `before` to `now`."""
-    # Compare by identity first: most values are the same object, and `!=` would dominate the time.
-    changed = {k: v for k, v in now.items() if k not in before or (before[k] is not v and before[k] != v)}
+    changed = {}
+    for key, value in now.items():
+        # Compare by identity first: most values are the same object, and `!=` would dominate the time.
+        if key not in before or (before[key] is not value and before[key] != value):
+            changed[key] = value
     return Delta(changed, tuple(key for key in before if key not in now))
 
 

@@ -293,12 +293,13 @@ def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
     usage.
     """
     there, ours = {device.name: device for device in offer.devices}, {device.name for device in kept}
-    missing = {
-        device.name: device
-        for device in kept
-        if device.name not in offer.barred
-        and ((known := there.get(device.name)) is None or (device.uuid is None and known.type != device.type))
-    }
+    missing = {}
+    for device in kept:
+        if device.name in offer.barred:
+            continue
+        offered = there.get(device.name)
+        if offered is None or (device.uuid is None and offered.type != device.type):
+            missing[device.name] = device
     if not missing:
         return offer
     for device in missing.values():

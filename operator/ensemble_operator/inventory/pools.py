@@ -66,7 +66,9 @@ def list_planned_nodes(
     numbers = {get_planned_node_number(device) for pod in pods for _, device in pod.holds or ()}
     awaited: dict[str, set[int]] = {pool.name: set() for pool in pools}
     for pod in pods:
-        for node, device in () if pod.node else pod.holds or ():
+        if pod.node:
+            continue
+        for node, device in pod.holds or ():
             awaited.get(get_pool_name(node), set()).add(get_planned_node_number(device))
     found = []
     for place, pool in enumerate(pools):
@@ -86,7 +88,13 @@ def reserve_new_nodes(
     The reservation lasts until the Kubernetes scheduler binds the pods.
     """
     pods = tuple(pods)
-    waiting = [(pod, pool) for pod in pods if not pod.node and (pool := _find_awaited_pool(pod, pools)) is not None]
+    waiting = []
+    for pod in pods:
+        if pod.node:
+            continue
+        pool = _find_awaited_pool(pod, pools)
+        if pool is not None:
+            waiting.append((pod, pool))
     if not waiting:
         return
     open_ = {node.name: node for node in nodes if node.ready and not node.cordoned}
@@ -215,10 +223,10 @@ def observe_node_shapes(
         own = [_measure_node(node, daemons.get(node.name, {})) for node in ready if pool.owns(node.labels)]
         # GPUs are reported later than their node, and not at all while the device plugin restarts.
         key = _make_pool_key(pool)
-        expects = pool.gpus is not None or (key in found and found[key].gpus is not None)
-        whole = [shape for shape in own if shape.cores > 0 and (shape.gpus is not None or not expects)]
-        if whole:
-            found[key] = min(whole, key=_rank_shape)
+        expects_gpus = pool.gpus is not None or (key in found and found[key].gpus is not None)
+        complete = [shape for shape in own if _is_complete(shape, expects_gpus=expects_gpus)]
+        if complete:
+            found[key] = min(complete, key=_rank_shape)
     return found
 
 
@@ -253,6 +261,11 @@ def _measure_node(node: NodeRecord, daemons: Mapping[str, int]) -> NodeShape:
     cores = (node.allocatable.get("cpu", 0) - daemons.get("cpu", 0)) // 1000
     memory = (node.allocatable.get("memory", 0) - daemons.get("memory", 0)) // _MIB
     return NodeShape(gpus=alike, cores=max(0, cores), memory_mib=max(0, memory))
+
+
+def _is_complete(shape: NodeShape, *, expects_gpus: bool) -> bool:
+    lacks_gpus = expects_gpus and shape.gpus is None
+    return shape.cores > 0 and not lacks_gpus
 
 
 def _rank_shape(shape: NodeShape) -> tuple[int, int, int, int]:

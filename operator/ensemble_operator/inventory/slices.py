@@ -188,7 +188,9 @@ def find_unknown_drivers(
     """Return, by node, the drivers that publish devices and are not configured as GPU drivers."""
     found: dict[str, set[str]] = {}
     for slice_ in slices:
-        for device in slice_.devices if slice_.driver not in drivers else ():
+        if slice_.driver in drivers:
+            continue
+        for device in slice_.devices:
             found.setdefault(device.node, set()).add(slice_.driver)
     return {node: frozenset(names) for node, names in found.items()}
 

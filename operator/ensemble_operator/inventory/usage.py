@@ -71,9 +71,7 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     if devices is None and not node:
         return None
     requests = _compute_pod_requests(spec)
-    # Devices of a planned node move to the node that the pod is bound to.
-    slots = ((node if node and d.get("awaits") else d["node"], d["name"]) for d in devices or ())
-    holds = None if devices is None else tuple(slots)
+    holds = None if devices is None else tuple(_resolve_slot(device, node) for device in devices)
     tenants = {d["tenant"] for d in devices or ()} - {None}
     return PodUsage(
         namespace=metadata.get("namespace") or "",
@@ -91,15 +89,24 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     )
 
 
+def _resolve_slot(device: Mapping[str, Any], bound_node: str) -> tuple[str, str]:
+    """Return a device's node and name. Devices of a planned node move to the node that the pod is bound to."""
+    if bound_node and device.get("awaits"):
+        return bound_node, device["name"]
+    return device["node"], device["name"]
+
+
 def _is_consistent(devices: Iterable[Mapping[str, Any]], spec: Mapping[str, Any], requests: Mapping[str, int]) -> bool:
     """Return whether a pod requests the GPUs in its annotation, and is not bound to another node than theirs."""
     real = [device for device in devices if device.get("kind") in ("GPU", "CPU")]
-    gpus = Counter(bool(device.get("driver")) for device in real if device["kind"] == "GPU")
-    return (
-        gpus[False] <= sum(select_gpu_requests(requests).values())
-        and (not gpus[True] or bool(spec.get("resourceClaims")))
-        and all(device.get("awaits") or spec.get("nodeName") in (None, "", device["node"]) for device in real)
-    )
+    gpus = [device for device in real if device["kind"] == "GPU"]
+    dra_gpus = sum(bool(gpu.get("driver")) for gpu in gpus)
+    plugin_gpus = len(gpus) - dra_gpus
+    if plugin_gpus > sum(select_gpu_requests(requests).values()):
+        return False
+    if dra_gpus and not spec.get("resourceClaims"):
+        return False
+    return all(device.get("awaits") or spec.get("nodeName") in (None, "", device["node"]) for device in real)
 
 
 def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
@@ -114,7 +121,12 @@ def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
 
 def collect_held_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]]:
     """Return the names of the healthy devices that our pods hold, by node."""
-    return _group_by_node(slot for pod in pods for slot in pod.holds or () if slot not in pod.broken)
+    healthy = []
+    for pod in pods:
+        for slot in pod.holds or ():
+            if slot not in pod.broken:
+                healthy.append(slot)
+    return _group_by_node(healthy)
 
 
 def collect_broken_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]]:
@@ -239,19 +251,22 @@ class ClaimUsage:
 def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
     """Parse a ResourceClaim. Return None if it is not shared and reserves no device; admin access reserves none."""
     metadata = claim["metadata"]
-    allocation = (claim.get("status") or {}).get("allocation") or {}
+    status = claim.get("status") or {}
+    allocation = status.get("allocation") or {}
     results = (allocation.get("devices") or {}).get("results") or ()
     devices = frozenset((r["driver"], r["pool"], r["device"]) for r in results if not r.get("adminAccess"))
     ours = (metadata.get("labels") or {}).get(MANAGED_BY) == MANAGER
     if ours and SHARED_GPU in metadata["labels"]:
+        users = status.get("reservedFor") or ()
+        owners = metadata.get("ownerReferences") or ()
         return ClaimUsage(
             metadata.get("namespace") or "",
             metadata["name"],
             len(devices) <= 1,
             devices,
             shared=True,
-            users=frozenset(user["name"] for user in (claim.get("status") or {}).get("reservedFor") or ()),
-            owners=frozenset(owner["uid"] for owner in metadata.get("ownerReferences") or ()),
+            users=frozenset(user["name"] for user in users),
+            owners=frozenset(owner["uid"] for owner in owners),
             deleting="deletionTimestamp" in metadata,
         )
     if not devices:

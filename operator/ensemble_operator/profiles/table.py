@@ -71,9 +71,10 @@ class ProfileTable:
         for want in wants:
             profile = self.get(*want.key)
             points = profile.points if profile else ()
-            there = {point.batch_size for point in points}
-            most = find_largest_useful_size({point.batch_size: point.seconds for point in points})
-            if lacking := {size for size in want.batch_sizes if size < most or size == min(want.batch_sizes)} - there:
+            measured = {point.batch_size for point in points}
+            limit = find_largest_useful_size({point.batch_size: point.seconds for point in points})
+            needed = {size for size in want.batch_sizes if size < limit or size == min(want.batch_sizes)}
+            if lacking := needed - measured:
                 missing.setdefault(want.key, set()).update(lacking)
         return tuple(ProfileRequest(*key[:3], tuple(sorted(sizes)), key[3]) for key, sizes in missing.items())
 

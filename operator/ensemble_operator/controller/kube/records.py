@@ -573,18 +573,18 @@ def _format_reason(part: Body) -> str:
 
 def _last_exit(containers: list[Body]) -> ContainerExit | None:
     """Return the last exit of the runtime container or, if it has none, of any container."""
-    ends = [
-        (container["name"] == CONTAINER, end.get("finishedAt") or "", container["name"], end)
-        for container in containers
-        for end in (
-            (container.get("state") or {}).get("terminated"),
-            (container.get("lastState") or {}).get("terminated"),
-        )
-        if end
-    ]
+    ends: dict[tuple[bool, str, str], Body] = {}
+    for container in containers:
+        for state in ("state", "lastState"):
+            end = (container.get(state) or {}).get("terminated")
+            if end:
+                rank = (container["name"] == CONTAINER, end.get("finishedAt") or "", container["name"])
+                ends.setdefault(rank, end)  # timestamps have whole seconds, and the current state wins a tie
     if not ends:
         return None
-    *_, name, end = max(ends, key=lambda e: e[:3])
+    last = max(ends)
+    _, _, name = last
+    end = ends[last]
     return ContainerExit(name, int(end.get("exitCode", 0)), str(end.get("message") or end.get("reason") or "")[:8192])
 
 
@@ -645,7 +645,8 @@ _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
 
 def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:
     """Describe how many pods wait for each node pool to scale up, or return None."""
-    waiting = Counter(pool for pod in pods.values() if not pod.deleting and (pool := awaited_pool(pod)) is not None)
+    pools = (awaited_pool(pod) for pod in pods.values() if not pod.deleting)
+    waiting = Counter(pool for pool in pools if pool is not None)
     if not waiting:
         return None
     text = ", ".join(f"{count} for pool {pool}" for pool, count in sorted(waiting.items()))

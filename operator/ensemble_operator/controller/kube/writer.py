@@ -157,11 +157,14 @@ class ObjectWriter:
             return False
         pods = [pod.labels for (home, _), pod in self._cache.list_managed_pods().items() if home == namespace]
         own = [marks.items() for marks in pods if marks.get(labels.ENSEMBLE) == ensemble]
-        return any(
-            budget["metadata"]["name"] == ensemble
-            or any(((budget["spec"].get("selector") or {}).get("matchLabels") or {}).items() <= marks for marks in own)
-            for budget in found.items
-        )
+        for budget in found.items:
+            if budget["metadata"]["name"] == ensemble:
+                return True
+            for pod_labels in own:
+                selector = budget["spec"].get("selector") or {}
+                if (selector.get("matchLabels") or {}).items() <= pod_labels:
+                    return True
+        return False
 
     async def _check_owner(self, resource: Resource, body: dict[str, Any]) -> None:
         """Raise if the object exists with another owner, since a forced apply would take it over."""

@@ -91,7 +91,9 @@ def _list_victims(decisions: Iterable[Decision]) -> set[ObjectKey]:
     victims = set()
     for decision in decisions:
         nomination = decision.shortage.nomination
-        for victim in nomination.victims if nomination else ():
+        if nomination is None:
+            continue
+        for victim in nomination.victims:
             namespace, _, name = victim.ensemble.partition("/")
             victims.add((namespace, name))
     return victims

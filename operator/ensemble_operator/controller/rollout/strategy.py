@@ -208,8 +208,10 @@ class _StepBuilder:
     def _advance_replica(self, pod_set: DesiredPodSet) -> None:
         """Create a replica's pods if that needs no budget, and otherwise record what the replica waits for."""
         pods = self._by_replica[pod_set.replica]
-        running = (pod for pod in pods if not pod.ended)
-        others = [pod for pod in running if not _is_in_set(pod, pod_set)]
+        others = []
+        for pod in pods:
+            if not pod.ended and not _is_in_set(pod, pod_set):
+                others.append(pod)
         old = [pod for pod in others if not pod.deleting]
 
         # 1. Once the desired pods are ready, the old ones only have to go.

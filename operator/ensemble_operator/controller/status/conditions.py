@@ -351,9 +351,10 @@ def _list_avoided_nodes(decision: Decision) -> list[dict[str, str]]:
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
     """Return the ScalingActive condition. After a restart, the stored one stays until the autoscaler has run."""
     kind, reason, message = ConditionType.SCALING_ACTIVE, view.scaling.reason, view.scaling.message
-    for stored in () if reason else before.get("conditions") or ():
-        if stored["type"] == kind:
-            reason, message = stored["reason"], unadvised(stored["reason"], stored["message"])
+    if not reason:
+        for stored in before.get("conditions") or ():
+            if stored["type"] == kind:
+                reason, message = stored["reason"], unadvised(stored["reason"], stored["message"])
     status: ConditionStatus = "True" if reason == "Active" else "False"
     return [Condition(kind, status, reason, message)] if reason and _is_autoscaled(view) else []
 
@@ -515,12 +516,14 @@ def _progressing_condition(view: StatusInput) -> Condition:
 def _list_old_pods(view: StatusInput, wanted: set[str]) -> list[str]:
     """Return the pods that the rollout has yet to remove. Those of a stranded replica count if they are outdated."""
     decision = view.decision
-    return [
-        name
-        for name, pod in view.existing.pods.items()
-        if name not in wanted and name not in view.changes.stuck
-        if pod.replica not in decision.shortage.stranded or pod.revision != decision.rollout.pod_revision
-    ]
+    old = []
+    for name, pod in view.existing.pods.items():
+        if name in wanted or name in view.changes.stuck:
+            continue
+        is_stranded = pod.replica in decision.shortage.stranded
+        if not is_stranded or pod.revision != decision.rollout.pod_revision:
+            old.append(name)
+    return old
 
 
 def _pod_progress_condition(view: StatusInput) -> Condition:

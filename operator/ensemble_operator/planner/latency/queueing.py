@@ -211,10 +211,10 @@ def _find_interchangeable_queues(
     """Return the queues of the member that determines the waiting time at these cells: the one with the fewest."""
     min_share = _MIN_RELATIVE_SHARE * max(cell.share for cell in cells)
     members = [cell.member for cell in cells if cell.share >= min_share]
-    queues_by_member = [
-        [queues[cell.device] for cell in pipeline.cells if cell.member == member and cell.device in queues]
-        for member in members
-    ]
+    queued_cells = [cell for cell in pipeline.cells if cell.device in queues]
+    queues_by_member = []
+    for member in members:
+        queues_by_member.append([queues[cell.device] for cell in queued_cells if cell.member == member])
     return min(queues_by_member, key=len)
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import replace
 
 from ensemble_operator.controller.decision import Notice
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import MIN_GAIN, EnsembleState
-from ensemble_operator.controller.scheduler.ledger import Offer
+from ensemble_operator.controller.scheduler.ledger import DeviceClass, Offer
 from ensemble_operator.controller.scheduler.placement import can_improve, restrict_to_gpus, warm_started
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.sharing import get_share, has_outgrown, is_alone, place_share
@@ -222,6 +222,11 @@ def _is_replaceable(snapshot: Snapshot, state: EnsembleState, offer_counts: dict
         offer_counts[id(offers)] = Counter(offers.values())
     others = offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
     kinds = {kind for offer in others for kind, _ in offer}
+    return _can_run_members(request, kinds, gpu_only)
+
+
+def _can_run_members(request: DeviceRequest, kinds: set[DeviceClass], gpu_only: Container[str]) -> bool:
+    """Return whether each member has a profile on one of these device classes that it may use."""
     all_types = {kind.type for kind in kinds}
     gpu_types = {kind.type for kind in kinds if kind.kind is DeviceKind.GPU}
     for member in request.members:
