@@ -226,7 +226,9 @@ class _BoxReader:
             raise ValueError("expected YOLO .txt files with the names of the images in the --data folder")
         for row, file in enumerate(files):
             raw = read_bytes(file) if file.is_file() else b""
-            for line in decode_text(raw, str(file)).splitlines() if raw else ():
+            if not raw:
+                continue
+            for line in decode_text(raw, str(file)).splitlines():
                 if len(values := line.split()) not in (0, 5):
                     raise ValueError(f"{file.name}: got {len(values)} values, expected class, x, y, width and height")
                 if values:

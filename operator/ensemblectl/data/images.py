@@ -87,12 +87,13 @@ def list_images(folder: Path) -> ImageFolder:
         DataError: Pillow is not installed, or the folder has no images.
     """
     extensions = import_pillow().registered_extensions()
-    files = [
-        path
-        for path in folder.rglob("*")
-        if path.suffix.lower() in extensions
-        and not any(part.startswith(".") for part in path.relative_to(folder).parts)
-    ]
+    files = []
+    for path in folder.rglob("*"):
+        if path.suffix.lower() not in extensions:
+            continue
+        is_hidden = any(part.startswith(".") for part in path.relative_to(folder).parts)
+        if not is_hidden:
+            files.append(path)
     if not files:
         raise DataError(f"{folder}: the folder has no images")
     return ImageFolder(folder, tuple(sorted(files, key=natural_key)))

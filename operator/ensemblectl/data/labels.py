@@ -126,7 +126,8 @@ def _stack_columns(columns: Arrays, classes: Sequence[str]) -> Array:
         note(f"label columns are taken by position: {format_names(columns)}")
     if len({column.shape for column in columns.values()}) > 1:
         raise DataError(f"--labels: {format_names(columns)} differ in shape; expected one value per row in each")
-    return np.stack([columns[name] for name in [found[name] for name in classes if found] or columns], axis=1)
+    order = [found[name] for name in classes] if found else list(columns)
+    return np.stack([columns[name] for name in order], axis=1)
 
 
 def _order_by_file_name(names: Sequence[str], table: Arrays, source: str) -> Arrays:
@@ -251,10 +252,12 @@ def to_class_indices(labels: Array, output: TensorSpec) -> Array:
     if names and None not in indices:
         return np.array(indices).reshape(labels.shape)
     words = {normalize_name(text) for text in set(texts)}
-    for negative, positive in _BINARY_WORDS if count == 2 and words != {"1"} else ():
-        if words <= {negative, positive} and (not names or names.keys() == {"0", "1"}):
-            note(f"label '{positive}' is taken as the positive class")
-            return np.array([normalize_name(text) == positive for text in texts], np.int64).reshape(labels.shape)
+    is_unnamed_binary = count == 2 and (not names or names.keys() == {"0", "1"})
+    if is_unnamed_binary and words != {"1"}:
+        for negative, positive in _BINARY_WORDS:
+            if words <= {negative, positive}:
+                note(f"label '{positive}' is taken as the positive class")
+                return np.array([normalize_name(text) == positive for text in texts], np.int64).reshape(labels.shape)
     if labels.dtype.kind not in "biuf":
         row = indices.index(None) if names else 0
         if not texts[row]:

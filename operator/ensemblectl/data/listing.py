@@ -195,8 +195,11 @@ def _choose_files(
 ) -> list[DataFile]:
     """Return the images, or else the tables. Report the other files, and reject those that seem to be data too."""
     images = [file for file in files if file.is_image]
-    candidates = (file for file in files if not _is_metadata(file.path, root))
-    chosen = images or [file for file in candidates if file.path in matched or is_table_name(file.path)]
+    if images:
+        chosen = images
+    else:
+        candidates = (file for file in files if not _is_metadata(file.path, root))
+        chosen = [file for file in candidates if file.path in matched or is_table_name(file.path)]
     skipped = sorted({*others, *(file.path for file in files)} - {file.path for file in chosen})
     _reject_unread_data(pattern, root, skipped, has_images=bool(images))
     if not chosen:

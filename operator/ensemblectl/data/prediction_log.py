@@ -96,8 +96,10 @@ def join_log(
     ids = pa.array({key[0] for key in keys}, pa.string())
     table, total = _read_log(log, ensemble.metadata.name, ids, all_columns)
     logged: list[_Key] = list(zip(table["id"].to_pylist(), table["row"].to_pylist(), strict=True))
-    if not has_rows and (batch := next((key[0] for key in logged if key[1]), None)):
-        raise DataError(f"--labels: request '{batch[:40]}' has several rows; add a column `row` that counts from 0")
+    if not has_rows:
+        batch = next((request_id for request_id, row in logged if row), None)
+        if batch:
+            raise DataError(f"--labels: request '{batch[:40]}' has several rows; add a column `row` that counts from 0")
     found["unmatchedLabels"] = sorted(labelled.keys() - set(logged))
     wanted = np.array([key in labelled for key in logged], np.bool_)
     is_complete = np.logical_and.reduce([table[name].is_valid().to_numpy() for name in columns])

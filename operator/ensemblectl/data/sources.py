@@ -235,7 +235,13 @@ def _spell_ids(values: Any) -> list[str]:
     """Return one of a `Batch`'s ID columns as strings, which are empty for missing IDs."""
     if not isinstance(values, list):
         values = values.to_pylist() if hasattr(values, "to_pylist") else values.tolist()
-    return ["" if value is None or value != value else spell_id(value) or str(value) for value in values]
+    ids = []
+    for value in values:
+        if value is None or value != value:  # only NaN differs from itself
+            ids.append("")
+        else:
+            ids.append(spell_id(value) or str(value))
+    return ids
 
 
 def read_all_columns(

@@ -174,11 +174,12 @@ def with_audio_length(sample: Sample, signature: Signature, rate: int | None) ->
 
 def with_classes(sample: Sample, classes: tuple[str, ...]) -> Sample:
     """Attach class names to the only score output that fits them, unless the file already names its classes."""
-    fits = [
-        index
-        for index, output in enumerate(sample.outputs)
-        if output.datatype and output.datatype.fractions and (output.shape or ())[1:][-1:] == (len(classes),)
-    ]
+    fits = []
+    for index, output in enumerate(sample.outputs):
+        is_float = output.datatype and output.datatype.fractions
+        row_shape = (output.shape or ())[1:]
+        if is_float and row_shape[-1:] == (len(classes),):
+            fits.append(index)
     if len(classes) < 2 or len(fits) != 1 or any(output.classes for output in sample.outputs):
         return sample
     named = [

@@ -273,7 +273,10 @@ def _complete_signature(signature: Signature, others: Sequence[Signature], reque
 
 def _infer_from_others(tensor: TensorSignature, index: int, count: int, others: Sequence[Signature]) -> TensorSignature:
     """Copy shape and datatype from another file's input with the same name, or else the same position."""
-    complete = [other.inputs for other in others if all(x.shape is not None and x.datatype for x in other.inputs)]
+    complete = []
+    for other in others:
+        if all(x.shape is not None and x.datatype for x in other.inputs):
+            complete.append(other.inputs)
     candidates = [x for inputs in complete for x in inputs if x.name == tensor.name]
     candidates += [inputs[index] for inputs in complete if len(inputs) == count]
     if not candidates:

@@ -284,7 +284,9 @@ def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
     """Return the digest of each combined member's model file if it is pinned or local, and otherwise None."""
     members = [member for member in spec.members if not member.shadow]
     digests = {member.name: member.model.sha256 for member in members}
-    if local := [member for member in members if not member.model.sha256 and member.model.uri.startswith("file://")]:
+    unpinned = [member for member in members if not member.model.sha256]
+    local = [member for member in unpinned if member.model.uri.startswith("file://")]
+    if local:
         with suppress(RuntimeCommandError):  # the files need not be on this machine
             digests |= fetch_digests(local)
     return digests
@@ -308,7 +310,11 @@ def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) ->
             f"cannot evaluate output '{output.name}': rule {combination.rule} changes its shape from "
             f"{list(output.shape)} to {list(shape)}; evaluate a copy of the manifest with another rule"
         )
-    others = [x.name for x in spec.outputs if x.name != output.name and (x.of is None or (x.is_derived and x.rule))]
+    others = []
+    for other in spec.outputs:
+        is_combined_separately = other.of is None or (other.is_derived and other.rule)
+        if other.name != output.name and is_combined_separately:
+            others.append(other.name)
     if others and not is_chosen:
         note(f"evaluating output '{output.name}'; use --target for {format_names(others)}")
 

@@ -56,13 +56,15 @@ def predict_items(
         plan = server.plan
     combined = dict(outputs)
     has_member_results = rule_traits(manifest.ensemble.spec.combination.rule).combines
-    for member in members if has_member_results else ():
-        own = combined
-        if len(members) > 1:
-            note_if_no_tty(f"predicting with member '{member.name}' alone")
-            with closing(OfflineServer(_keep_member(manifest, member), profiles, make_plan=plan_few_items)) as server:
-                _, own = _request_outputs(server.model, held_out, max_bytes)
-        outputs |= {f"{name}@{member.name}": values for name, values in own.items()}
+    if has_member_results:
+        for member in members:
+            results = combined
+            if len(members) > 1:
+                note_if_no_tty(f"predicting with member '{member.name}' alone")
+                alone = _keep_member(manifest, member)
+                with closing(OfflineServer(alone, profiles, make_plan=plan_few_items)) as server:
+                    _, results = _request_outputs(server.model, held_out, max_bytes)
+            outputs |= {f"{name}@{member.name}": values for name, values in results.items()}
     if shapes and held_out.labels is not None:
         held_out = _pad_labels(held_out, shapes, combined[held_out.output.name].shape)
     return held_out, outputs, plan

@@ -252,7 +252,10 @@ def _find_tensors(content: Any, depth: int = 0) -> Iterator[tuple[str, torch.Ten
     ]
     own = [(str(key), value) for key, value in content.items() if isinstance(value, torch.Tensor)]
     yield from nested
-    yield from ((key, x) for key, x in own if not nested or (x.ndim and not _TRAINING_STATE.search(key)))
+    for key, tensor in own:
+        is_training_state = nested and (tensor.ndim == 0 or _TRAINING_STATE.search(key))
+        if not is_training_state:
+            yield key, tensor
 
 
 def _find_names(content: Any, depth: int = 0) -> Iterator[str]:
@@ -269,6 +272,16 @@ def find_tensor(tensors: Tensors, name: str) -> torch.Tensor | None:
     return tensors.get(min((key for key in tensors if f".{key}".endswith(f".{name}")), key=len, default=""))
 
 
+def _find_prefixes(tensors: Tensors, names: list[str]) -> set[str]:
+    """Return the prefixes under which a checkpoint has any of these weights, or else the empty prefix."""
+    prefixes = set()
+    for key in tensors:
+        for name in names:
+            if key == name or key.endswith(f".{name}"):
+                prefixes.add(key.removesuffix(name))
+    return prefixes or {""}
+
+
 def match_weights(model: Any, tensors: Tensors) -> Tensors:
     """Return a model's weights from a checkpoint, without the prefix that wrappers such as DataParallel add.
 
@@ -277,7 +290,7 @@ def match_weights(model: Any, tensors: Tensors) -> Tensors:
     """
     own = model.state_dict(keep_vars=True)
     required = [key for key in own if not key.endswith("num_batches_tracked")]
-    prefixes = {key.removesuffix(x) for key in tensors for x in required[:4] if f".{key}".endswith(f".{x}")} or {""}
+    prefixes = _find_prefixes(tensors, required[:4])
 
     def find_missing(prefix: str) -> list[str]:
         present = {id(own[key]) for key in required if prefix + key in tensors}  # tied weights may be saved once

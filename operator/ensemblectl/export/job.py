@@ -69,10 +69,10 @@ class ExportJob:
             dynamo: Whether to use torch.export instead of the TorchScript tracer.
         """
         traced, validation = examples
-        axes = {
-            name: {i: f"length{i}" if i else "rows" for i, n in enumerate(x.shape) if n != validation[name].shape[i]}
-            for name, x in traced.items()
-        }
+        axes = {}
+        for name, tensor in traced.items():
+            dynamic = [axis for axis, size in enumerate(tensor.shape) if size != validation[name].shape[axis]]
+            axes[name] = {axis: f"length{axis}" if axis else "rows" for axis in dynamic}
         wrapper = _Wrapper(model, run, traced).eval()
         with torch.no_grad():
             expected = run(validation)

@@ -106,9 +106,15 @@ def select_by_member(option: str, values: Mapping[str, Names], models: Sequence[
         ManifestError: The option names an unknown member.
     """
     aliases = [(model.name, model.file, PurePath(model.file).name, PurePath(model.file).stem) for model in models]
-    if unknown := [key for key in values if key and not any(key in names for names in aliases)]:
-        raise ManifestError(f"{option}: got member '{unknown[0]}', expected one of {', '.join(x.name for x in models)}")
-    return [next((values[name] for name in names if name and name in values), ()) for names in aliases]
+    by_alias = {key: value for key, value in values.items() if key}
+    for key in by_alias:
+        if not any(key in names for names in aliases):
+            raise ManifestError(f"{option}: got member '{key}', expected one of {', '.join(x.name for x in models)}")
+    selected = []
+    for names in aliases:
+        matches = (by_alias[name] for name in names if name in by_alias)
+        selected.append(next(matches, ()))
+    return selected
 
 
 def most_common(values: Iterable[_Value]) -> _Value:

@@ -121,13 +121,11 @@ def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
             steps = [each[:-1] for each in steps]
     if len(files) == 1 and steps[0][-1].lower() == "model":  # the default name of most exporters
         steps = [_strip_generic_folders(steps[0])]
-    candidates = (
-        [each[-1] for each in steps],
-        [path.name for path in files],
-        ["-".join(each[-2:]) for each in steps],
-        ["-".join((*each[-2:], path.suffix)) for each, path in zip(steps, files, strict=True)],
-    )
-    for texts in candidates:
+    stems = [each[-1] for each in steps]
+    file_names = [path.name for path in files]
+    with_folder = ["-".join(each[-2:]) for each in steps]
+    with_folder_and_suffix = ["-".join((*each[-2:], path.suffix)) for each, path in zip(steps, files, strict=True)]
+    for texts in (stems, file_names, with_folder, with_folder_and_suffix):
         names = tuple(_slug(text, "member") for text in texts)
         if len(set(names)) == len(names):
             return names

@@ -149,7 +149,11 @@ def _build_problem(
     spec = with_stage_ratios(parse_deployed_spec(body), reached)
     profiles = list(_list_profiles(cluster))
     by_uri = {uri: profile.spec.model.sha256 for profile, uri in profiles if uri}
-    digests = {m.name: d for m in spec.members if (d := m.digest or by_uri.get(m.model.uri)) is not None}
+    digests = {}
+    for member in spec.members:
+        digest = member.digest or by_uri.get(member.model.uri)
+        if digest is not None:
+            digests[member.name] = digest
     if missing := [m.name for m in spec.members if m.name not in digests]:
         raise ManifestError(f"no ModelProfile records the digest of {', '.join(missing)}")
     known = parse_model_profiles(select_profiles((profile for profile, _ in profiles), RowSize(spec.row_bytes)))

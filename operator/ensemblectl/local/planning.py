@@ -327,8 +327,12 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     HOSTS.expect_libraries(find_libraries(SERVE, spec))
     unpinned = [member for member in spec.members if member.digest is None]
     fetched = fetch_digests(unpinned)
-    pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}
-    members = tuple(x if (x := pinned.get(m.name)) and x.digest != x.model.sha256 else m for m in spec.members)
+    pinned = {}
+    for member in unpinned:
+        with_digest = pin_digest(member, fetched[member.name])
+        if with_digest.digest != with_digest.model.sha256:
+            pinned[member.name] = with_digest
+    members = tuple(pinned.get(member.name, member) for member in spec.members)
     spec = pin_transform_files(spec.model_copy(update={"members": members}))
     return spec, {m.name: m.digest or fetched[m.name] for m in members}
 

@@ -105,9 +105,16 @@ class ProfileStore:
         self._size = "" if row_bytes is None else f".{row_bytes}B"
 
     def load(self, keys: Iterable[ProfileKey]) -> ProfileTable:
-        found = [stored for key in keys if (stored := self._read(*key)) and stored.points]
-        factors = {(s.device_type, s.digest, other): factor for s in found for other, factor in s.interference.items()}
-        return ProfileTable(build_table(map(_to_profile, found)).profiles, factors)
+        profiles = []
+        factors = {}
+        for key in keys:
+            stored = self._read(*key)
+            if stored is None or not stored.points:
+                continue
+            profiles.append(stored)
+            for other, factor in stored.interference.items():
+                factors[stored.device_type, stored.digest, other] = factor
+        return ProfileTable(build_table(map(_to_profile, profiles)).profiles, factors)
 
     def save(self, profile: Profile, interference: Mapping[str, float] | None = None) -> None:
         """Merge a profile into the store. Its points and interference factors replace existing ones.

@@ -83,26 +83,25 @@ def _render_allocation(plan: Plan) -> RenderableType:
 def _matrix_table(plan: Plan) -> RenderableType:
     """Render the batch size and share of device time for each device and member."""
     names = [member.name for member in plan.problem.members]
-    rows = [
-        [
-            device.name + (" *" if device.name == plan.bottleneck else ""),
-            device.type,
-            *(f"{batch} ({share:.0%})" if batch else "." for batch, share in zip(batches, shares, strict=True)),
-        ]
-        for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True)
-    ]
+    rows = []
+    for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True):
+        cells = [f"{batch} ({share:.0%})" if batch else "." for batch, share in zip(batches, shares, strict=True)]
+        rows.append([_mark_bottleneck(device.name, plan), device.type, *cells])
     return titled_table("Batch sizes (share of time); * bottleneck", ["device", "type", *names], rows, left=2)
 
 
 def _cells_table(plan: Plan) -> RenderableType:
     """Render one row per worker."""
-    rows = [
-        [device.name + (" *" if device.name == plan.bottleneck else ""), member.name, str(batch), f"{share:.0%}"]
-        for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True)
-        for member, batch, share in zip(plan.problem.members, batches, shares, strict=True)
-        if batch
-    ]
+    rows = []
+    for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True):
+        for member, batch, share in zip(plan.problem.members, batches, shares, strict=True):
+            if batch:
+                rows.append([_mark_bottleneck(device.name, plan), member.name, str(batch), f"{share:.0%}"])
     return titled_table("Workers; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)
+
+
+def _mark_bottleneck(device: str, plan: Plan) -> str:
+    return f"{device} *" if device == plan.bottleneck else device
 
 
 def explanation_document(plan: Plan) -> dict[str, Any]:

@@ -229,10 +229,12 @@ class PartStore:
         `Part.commit` has checked for each unit that the first number is the sum of the other two.
         """
         by_file: dict[str, list[WorkUnit]] = {name: [] for name in self._dataset.tables}
-        for unit in self._dataset.units if by_file else ():
+        if not by_file:
+            return self._count_rows(self._dataset.units)
+        for unit in self._dataset.units:
             by_file[unit.files[0].name].append(unit)
         files = [{"file": name, **self._count_rows(units)} for name, units in by_file.items()]
-        return self._count_rows(self._dataset.units) | ({"files": files} if files else {})
+        return self._count_rows(self._dataset.units) | {"files": files}
 
     def _count_rows(self, units: Sequence[WorkUnit]) -> dict[str, Any]:
         totals = self._sum(units)

@@ -88,7 +88,9 @@ class ScoreOptions:
             flags["explain"] = True
             values |= {"explain-output": self.explain.output, "explain-class": self.explain.class_name}
         pairs = [*values.items(), *(("id", name) for name in self.ids), *(("include", name) for name in self.include)]
-        return [f"--{name}={value}" for name, value in pairs if value] + [f"--{x}" for x in flags if flags[x]]
+        arguments = [f"--{name}={value}" for name, value in pairs if value]
+        arguments += [f"--{name}" for name, is_set in flags.items() if is_set]
+        return arguments
 
 
 @dataclass(frozen=True)

@@ -77,12 +77,7 @@ def order_choices(options: Sequence[Sequence[tuple[float, float]]]) -> list[tupl
         return sum(own[i][0] for own, i in zip(options, choice, strict=True))
 
     path = [(0,) * len(options)]
-    while moves := [
-        ((error - own[now][1]) / (own[now][0] - seconds), member, variant)
-        for member, (own, now) in enumerate(zip(options, path[-1], strict=True))
-        for variant, (seconds, error) in enumerate(own)
-        if seconds < own[now][0]
-    ]:
+    while moves := _list_faster_variants(options, path[-1]):
         _, member, variant = min(moves)
         path.append((*path[-1][:member], variant, *path[-1][member + 1 :]))
     # Each test may fail by chance and end the sequence, so only steps that are worth it are kept.
@@ -92,3 +87,17 @@ def order_choices(options: Sequence[Sequence[tuple[float, float]]]) -> list[tupl
         if not steps or choice == path[-1] or cost(choice) <= ratio * cost(steps[-1]):
             steps.append(choice)
     return steps
+
+
+def _list_faster_variants(
+    options: Sequence[Sequence[tuple[float, float]]], choice: Sequence[int]
+) -> list[tuple[float, int, int]]:
+    """Return the added error per saved second, the member and the index of each variant that beats the chosen one."""
+    moves = []
+    for member, (variants, chosen) in enumerate(zip(options, choice, strict=True)):
+        chosen_seconds, chosen_error = variants[chosen]
+        for variant, (seconds, error) in enumerate(variants):
+            if seconds < chosen_seconds:
+                error_per_second = (error - chosen_error) / (chosen_seconds - seconds)
+                moves.append((error_per_second, member, variant))
+    return moves

@@ -60,7 +60,8 @@ def _is_records(value: Any) -> bool:
 
 def transpose_records(rows: Collection[Mapping[str, Any]]) -> dict[str, list[Any]]:
     """Convert records into columns; an absent key is a missing value."""
-    return {name: [row.get(name) for row in rows] for name in dict.fromkeys(name for row in rows for name in row)}
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: [row.get(name) for row in rows] for name in names}
 
 
 def _convert_request_tensor(tensor: Mapping[str, Any], source: str) -> NDArray[Any]:

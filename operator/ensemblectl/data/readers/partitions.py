@@ -18,8 +18,12 @@ _NULL = "__HIVE_DEFAULT_PARTITION__"
 
 def parse_partitions(name: str) -> dict[str, str | None]:
     """Return the partition values in a relative file name. They stay text; Arrow's inference would make `007` 7."""
-    pairs = (folder.partition("=") for folder in name.split("/")[:-1])
-    return {unquote(key): None if value == _NULL else unquote(value) for key, sign, value in pairs if key and sign}
+    partitions = {}
+    for folder in name.split("/")[:-1]:
+        key, sign, value = folder.partition("=")
+        if key and sign:
+            partitions[unquote(key)] = None if value == _NULL else unquote(value)
+    return partitions
 
 
 class PartitionedReader(TableReader):

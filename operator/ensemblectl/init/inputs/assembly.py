@@ -114,7 +114,8 @@ def _match_inputs(models: Sequence[InspectedModel], decisions: Decisions) -> Inf
 def _order_inputs(model: InspectedModel, names: Names, decisions: Decisions) -> list[int]:
     """Return a model's input indices in the ensemble's order: by name, or by position if no name matches."""
     own = [str(x.name) for x in model.inputs]
-    missing, spare = [name for name in names if name not in own], [name for name in own if name not in names]
+    missing = [name for name in names if name not in own]
+    spare = [name for name in own if name not in names]
     if 1 < len(missing) < len(names):
         raise ModelInvalidError(
             f"incompatible models: {model.file} takes {', '.join(own)}, but others take {', '.join(names)}"
@@ -211,9 +212,11 @@ def _infer_unnamed_table(models: Sequence[InspectedModel], decisions: Decisions)
         return inferred
     for model in models:
         features = list_features(model)
-        coded = [
-            str(i) for i, x in enumerate(features) if may_take_text(x) or (x.use is FeatureUse.CODE and not x.type)
-        ]
+        coded = []
+        for index, feature in enumerate(features):
+            is_untyped_code = feature.use is FeatureUse.CODE and not feature.type
+            if may_take_text(feature) or is_untyped_code:
+                coded.append(str(index))
         if coded:
             decisions.add(
                 f"{model.file} has no column names, and receives its categorical features ({', '.join(coded)}) as "

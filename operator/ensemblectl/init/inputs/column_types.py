@@ -63,7 +63,9 @@ def name_categories(
         ModelInvalidError: They stay unknown, and the model cannot take their codes instead.
     """
     lists = [use.column.categories for use in uses if use.column.is_text and not use.column.is_damaged]
-    values = {value for own in lists for value in own} | (data.distinct if data and not data.is_numeric else set())
+    values = {value for categories in lists for value in categories}
+    if data and not data.is_numeric:
+        values |= data.distinct
     completed = []
     for use in uses:
         if use.column.is_damaged:

@@ -24,8 +24,9 @@ def add_sample(hints: Hints, file: Path, text_format: TextFormat, labels: str | 
         DataError: The file is unreadable or holds neither, or it has no column `labels`.
     """
     columns = read_typed_rows(file, text_format)
-    for name in match_columns([labels], columns) if labels else ():
-        del columns[name]
+    if labels:
+        for name in match_columns([labels], columns):
+            del columns[name]
     shapes = {name: _measure_largest_row(column.values) for name, column in columns.items()}
     is_array_file = file.suffix.lower() in (".npy", ".npz")
     if any(shapes.values()) and (is_array_file or all(shapes.values())):

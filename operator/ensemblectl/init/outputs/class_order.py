@@ -34,8 +34,9 @@ def align_output_classes(
     if not find_member_classes(earlier):
         return align_classes(evidence.models, declared, counts, evidence.hints, decisions)
     if any(declared):
+        models_with_classes = [model for model, classes in zip(evidence.models, declared, strict=True) if classes]
         require_equal(
-            [model for model, classes in zip(evidence.models, declared, strict=True) if classes],
+            models_with_classes,
             [classes for classes in declared if classes],
             lambda classes: f"has the classes {format_names(classes)} in '{name}'",
             f"; export them in one order, or pass --task {name}=skip",

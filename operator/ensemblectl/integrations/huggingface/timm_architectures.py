@@ -59,8 +59,13 @@ def _infer_timm(job: ExportJob, path: Path, tensors: Tensors, names: Sequence[st
 
     def find_mentions(text: str) -> list[str]:
         words = f"_{re.sub(r'[^a-z0-9]+', '_', text.lower())}_"
-        found = [name for name in known if f"_{name}_" in words]
-        return [name for name in found if not any(name != other and name in other for other in found)]
+        mentioned = [name for name in known if f"_{name}_" in words]
+        longest = []
+        for name in mentioned:
+            is_part_of_another = any(name != other and name in other for other in mentioned)
+            if not is_part_of_another:
+                longest.append(name)
+        return longest
 
     def has_stem(name: str) -> bool:
         stem = getattr(timm.models.get_pretrained_cfg(name), "first_conv", None)

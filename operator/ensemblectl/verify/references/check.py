@@ -207,8 +207,9 @@ class _Checker:
         model = fetch(member.model, self._cache)
         _reject_unsafe_file(member.model, model.path)
         inputs = list_member_inputs(self._request, member)
-        selected = tuple(spec for spec in inputs if spec.name in (member.columns or ()) and spec.name in rows.arrays)
-        takes_whole_arrays = bool(selected) and len(selected) == len(member.columns or ())
+        columns = member.columns or ()
+        selected = tuple(spec for spec in inputs if spec.name in columns and spec.name in rows.arrays)
+        takes_whole_arrays = bool(selected) and len(selected) == len(columns)
         if takes_whole_arrays:  # the inputs of other members may have columns with the same names
             inputs = selected
             rows = make_array_rows(rows.file, {spec.name: rows.arrays[spec.name] for spec in inputs}, inputs)

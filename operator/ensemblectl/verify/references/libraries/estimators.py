@@ -129,8 +129,9 @@ def _find_string_categories(value: Any, visited: set[int]) -> Iterator[str]:
     visited.add(id(value))
     attributes = getattr(value, "__dict__", {})
     category_lists = attributes.get("categories_", attributes.get("pandas_categorical"))
-    for categories in category_lists if isinstance(category_lists, list) else ():
-        yield from (category for category in categories if isinstance(category, str))
+    if isinstance(category_lists, list):
+        for categories in category_lists:
+            yield from (category for category in categories if isinstance(category, str))
     if isinstance(value, list | tuple):
         children = list(value)
     else:

@@ -51,7 +51,9 @@ def find_literal_values(rows: UserRows, inputs: Sequence[TensorSpec]) -> set[Wor
 
 def list_null_words(rows: UserRows, columns: Collection[str]) -> Iterator[Word]:
     """Yield the words in some columns of a CSV file that pandas reads as missing."""
-    for name in () if rows.raw_cells is None else rows.raw_cells.columns.intersection(columns):
+    if rows.raw_cells is None:
+        return
+    for name in rows.raw_cells.columns.intersection(columns):
         yield from product([name], rows.raw_cells[name][rows.cells[name].isna()].dropna().unique())
 
 

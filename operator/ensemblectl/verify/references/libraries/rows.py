@@ -206,7 +206,10 @@ def choose_columns(subject: Subject, rows: UserRows, feature_names: Sequence[str
 
 def _question_order(subject: Subject, rows: UserRows, stated: Sequence[str]) -> str | None:
     """Return a reservation if a member's `columns` contradict the order of the data, or that of `--columns`."""
-    stacked = {name for spec in subject.inputs if spec.stack is not None for name in spec.columns or ()}
+    stacked: set[str] = set()
+    for spec in subject.inputs:
+        if spec.stack is not None:
+            stacked.update(spec.columns or ())
     from_data = [name for name in stated if name not in stacked]
     header = rows.find_columns(rows.file.columns) or rows.frame.columns
     if from_data == [name for name in header if name in from_data]:
