@@ -67,12 +67,13 @@ def read_export_evidence(program: Mapping[str, Any]) -> ModelEvidence:
     def tensor_name(argument: Mapping[str, Any]) -> str:
         return str(argument.get("as_tensor", {}).get("name", ""))
 
-    nodes = {
-        tensor_name(output): (node["target"].split(".")[-2], tensor_name(node["inputs"][0]["arg"]))
-        for node in program["graph"]["nodes"]
-        for output in node["outputs"]
-        if node["inputs"] and "." in node["target"] and tensor_name(output)
-    }
+    nodes = {}
+    for node in program["graph"]["nodes"]:
+        for output in node["outputs"]:
+            if node["inputs"] and "." in node["target"] and tensor_name(output):
+                operator = node["target"].split(".")[-2]  # as in torch.ops.aten.softmax.int
+                first_input = tensor_name(node["inputs"][0]["arg"])
+                nodes[tensor_name(output)] = (operator, first_input)
     outputs = (spec["user_output"]["arg"] for spec in program["signature"]["output_specs"] if "user_output" in spec)
     return ModelEvidence(operators=tuple(_find_last_operator(tensor_name(x), nodes.get) for x in outputs))
 

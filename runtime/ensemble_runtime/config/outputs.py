@@ -251,7 +251,9 @@ def _check_source(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[st
     shape = list(source.shape)
     if source.class_axis is not None and source.kind is not _Kind.MULTI_LABEL:
         del shape[source.class_axis]
-    if [size for size in spec.shape if size != 1] != [size for size in shape if size != 1]:
+    declared_sizes = [size for size in spec.shape if size != 1]
+    expected_sizes = [size for size in shape if size != 1]
+    if declared_sizes != expected_sizes:
         yield "shape", f"got {list(spec.shape)}, expected {shape}, which follows from output '{source.name}'"
     elif not spec.fixed and spec.max_length < source.max_length:
         yield "maxLength", f"got {spec.max_length}, expected {source.max_length}, as for output '{source.name}'"

@@ -40,11 +40,13 @@ def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
         return frozenset()
     found: set[int] = set()
     for remote in config.remotes:
-        exclusive = [
-            index
-            for index, member in enumerate(config.members)
-            if not member.shadow and {config.cells[c].device for c in config.cells_of(member.name)} == {remote.name}
-        ]
+        exclusive = []
+        for index, member in enumerate(config.members):
+            if member.shadow:
+                continue
+            devices = {config.cells[cell].device for cell in config.cells_of(member.name)}
+            if devices == {remote.name}:
+                exclusive.append(index)
         if len(exclusive) > 1:
             found.update(exclusive)
     return frozenset(found)

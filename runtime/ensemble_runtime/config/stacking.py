@@ -34,9 +34,11 @@ def level_inputs(inputs: Sequence[TensorSpec], level: int | None) -> tuple[Tenso
 def list_levels(members: Sequence[Member]) -> tuple[tuple[str, ...], ...]:
     """Return the names of the members of each level, from the lowest. Shadows are left out."""
     highest = max(member.level or 1 for member in members)
-    combined = [member for member in members if not member.shadow]
-    levels = range(1, highest + 1)
-    return tuple(tuple(member.name for member in combined if (member.level or 1) == level) for level in levels)
+    levels: dict[int, list[str]] = {level: [] for level in range(1, highest + 1)}
+    for member in members:
+        if not member.shadow:
+            levels[member.level or 1].append(member.name)
+    return tuple(tuple(names) for names in levels.values())
 
 
 def stacked_output(outputs: Sequence[TensorSpec]) -> int:

@@ -75,7 +75,10 @@ def select_measure(config: RuntimeConfig, spec: TensorSpec) -> str | None:
         return {OutputKind.DETECTION: "boxes", OutputKind.EMBEDDING: "cosine"}.get(spec.kind)
     rule = config.combination.of(spec, config.outputs)
     has_scores = spec.has_probabilities or (spec.scores and rule.predictions is not Predictions.VALUES)
-    return "class" if has_scores or (spec.labels and (spec.is_derived or rule_traits(rule.rule).votes)) else "value"
+    if has_scores:
+        return "class"
+    has_class_labels = spec.labels and (spec.is_derived or rule_traits(rule.rule).votes)
+    return "class" if has_class_labels else "value"
 
 
 class Agreement:

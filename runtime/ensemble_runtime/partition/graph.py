@@ -63,7 +63,10 @@ def can_infer_all_shapes(model: onnx.ModelProto, shapes: Shapes) -> bool:
 
 def _tensor_names(model: onnx.ModelProto) -> list[str]:
     """Return the names of a model's inputs and node outputs."""
-    return [x.name for x in model.graph.input] + [name for x in model.graph.node for name in x.output if name]
+    names = [tensor.name for tensor in model.graph.input]
+    for node in model.graph.node:
+        names += [name for name in node.output if name]  # an omitted optional output has an empty name
+    return names
 
 
 def _infer_shapes(model: onnx.ModelProto, shapes: Shapes) -> dict[str, Tensor]:

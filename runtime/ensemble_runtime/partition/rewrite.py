@@ -337,14 +337,16 @@ RECURRENT = ("LSTM", "GRU", "RNN")
 def splittable_operators(graph: Graph) -> dict[str, int]:
     """Return the sequence length of each recurrent operator that can be split."""
     opset = _default_opset(graph.stripped)
-    return {
-        node.name: graph.tensors[node.input[0]].shape[1 if RecurrentNode(node).batch_first else 0]
-        for node in graph.stripped.graph.node
-        if node.op_type in RECURRENT
-        and node.domain in ("", "ai.onnx")
-        and node.input[0] in graph.tensors
-        and _can_split(RecurrentNode(node), set(graph.weights), opset)
-    }
+    lengths = {}
+    for node in graph.stripped.graph.node:
+        is_recurrent = node.op_type in RECURRENT and node.domain in ("", "ai.onnx")
+        if not is_recurrent or node.input[0] not in graph.tensors:
+            continue
+        layer = RecurrentNode(node)
+        if _can_split(layer, set(graph.weights), opset):
+            time_axis = 1 if layer.batch_first else 0
+            lengths[node.name] = graph.tensors[node.input[0]].shape[time_axis]
+    return lengths
 
 
 def select_splits(graph: Graph, steps: int) -> dict[str, int]:
@@ -358,13 +360,18 @@ def select_splits(graph: Graph, steps: int) -> dict[str, int]:
     for operator in graph.operators:
         near = graph.predecessors[operator.name]
         before[operator.name] = {x for other in near for x in (other, *before[other]) if x in possible}
-    stacked = {name for name in possible if before[name]} | {x for name in possible for x in before[name]}
+    stacked: set[str] = set()
+    for name in possible:
+        if before[name]:
+            stacked |= {name, *before[name]}
     nodes = {node.name: RecurrentNode(node) for node in graph.stripped.graph.node if node.name in possible}
-    return {
-        name: 0 if len(node.directions) > 1 else steps
-        for name, node in nodes.items()
-        if len(node.directions) > 1 or name in stacked
-    }
+    splits = {}
+    for name, node in nodes.items():
+        if len(node.directions) > 1:
+            splits[name] = 0
+        elif name in stacked:
+            splits[name] = steps
+    return splits
 
 
 def split_recurrent(graph: Graph, steps: Mapping[str, int]) -> Graph:

@@ -84,9 +84,11 @@ class SchedulingProblem:
     @cached_property
     def seconds(self) -> tuple[tuple[float, float], ...]:
         """Duration of each task on each device; infinite if it cannot run there."""
-        return tuple(
-            (math.inf if a is None else a, math.inf if b is None else b) for a, b in (t.seconds for t in self.tasks)
-        )
+        durations = []
+        for task in self.tasks:
+            first, second = task.seconds
+            durations.append((math.inf if first is None else first, math.inf if second is None else second))
+        return tuple(durations)
 
     @cached_property
     def crossing(self) -> tuple[tuple[float, float], ...]:
@@ -439,22 +441,35 @@ def bottom_levels(instance: SchedulingProblem, device: Sequence[int], load: Sequ
     return tail
 
 
+def _compute_input_arrivals(instance: SchedulingProblem, device: Sequence[int]) -> list[float]:
+    """Return the time at which the model's inputs have reached each task's device."""
+    arrival = [0.0] * len(instance.predecessors)
+    if instance.home is None:
+        return arrival
+    for i, flow in enumerate(instance.flows):
+        if flow.producer is not None:
+            continue
+        for consumer in flow.consumers:
+            if device[consumer] != instance.home:
+                arrival[consumer] = max(arrival[consumer], instance.crossing[i][instance.home])
+    return arrival
+
+
 def non_delay_order(instance: SchedulingProblem, device: Sequence[int], urgency: Sequence[float]) -> list[int]:
     """Return a non-delay topological order: earliest start first, with ties broken by urgency."""
     waiting = [len(found) for found in instance.predecessors]
-    arrival = [0.0] * len(waiting)
-    if instance.home is not None:
-        for i, flow in enumerate(instance.flows):
-            for consumer in flow.consumers if flow.producer is None else ():
-                if device[consumer] != instance.home:
-                    arrival[consumer] = max(arrival[consumer], instance.crossing[i][instance.home])
+    arrival = _compute_input_arrivals(instance, device)
     queues = (_ReadyQueue(), _ReadyQueue())
     for task, count in enumerate(waiting):
         if not count:
             queues[device[task]].put(arrival[task], -urgency[task], task)
     free = [0.0, 0.0]
     sequence: list[int] = []
-    while choices := [first for d in (0, 1) if (first := queues[d].first(free[d])) is not None]:
+    while True:
+        heads = (queues[0].first(free[0]), queues[1].first(free[1]))
+        choices = [head for head in heads if head is not None]
+        if not choices:
+            break
         start, _, task = min(choices)
         d = device[task]
         queues[d].pop()

@@ -32,8 +32,9 @@ class AnalysisTable:
     def record_time(self, slot: int, members: Sequence[int], nanoseconds: int) -> None:
         """Record the compute time of each of these members, if the request is a mirrored one."""
         for gateway, mirrored in enumerate(self.slots):
-            for member in members if mirrored == slot + 1 else ():
-                self.nanoseconds[gateway][member] = nanoseconds
+            if mirrored == slot + 1:
+                for member in members:
+                    self.nanoseconds[gateway][member] = nanoseconds
 
     def add(self, gateway: int, key: str, sums: AnalysisSums) -> None:
         """Add to a gateway's sums of the analysis `key`. Two buffers alternate, so that no reader sees half a write."""

@@ -266,6 +266,8 @@ def clear_journal(journal: Journal) -> None:
 
 def _roll_back(arena: Arena, member: int, cell: int) -> None:
     """Discard the claim of a cell that died in the lock, if its entries are still in the queue."""
-    for journal in arena.journals[cell] if cell < len(arena.journals) else ():
+    if cell >= len(arena.journals):
+        return
+    for journal in arena.journals[cell]:
         if not _finish_claim(arena, member, journal):
             journal.words[COUNT] = 0

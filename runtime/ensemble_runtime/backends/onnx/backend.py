@@ -95,9 +95,14 @@ class OnnxBackend(ModelBackend):
             session = retry_with_extensions(options, lambda: create_cpu_session(model, options))
         names = [output.name for output in session.get_outputs()]
         shapes = {tensor.name: tensor.shape for tensor in session.get_inputs()}
-        layout = BatchLayout(
-            find_batch_axes([shapes[str(x.name)] or (() if len(x.shape or ()) == 1 else None) for x in inputs])
-        )
+        input_shapes = []
+        for tensor in inputs:
+            shape = shapes[str(tensor.name)]
+            if not shape:  # ONNX Runtime reports a scalar and an unknown rank alike
+                is_scalar = len(tensor.shape or ()) == 1
+                shape = () if is_scalar else None
+            input_shapes.append(shape)
+        layout = BatchLayout(find_batch_axes(input_shapes))
 
         def compute(batch: Sequence[Array]) -> Sequence[Any]:
             outputs: Sequence[Any] = session.run(names, {str(x.name): v for x, v in zip(inputs, batch, strict=True)})
@@ -200,11 +205,13 @@ def _node_labels(node: Any) -> Iterator[tuple[str, ...]]:
 
 def _example_texts(graph: Any) -> dict[str, tuple[str, ...]]:
     """Return one known category per column of each categorical text input; encoders reject unknown categories."""
-    return {
-        value.name: found
-        for value in graph.input
-        if value.type.tensor_type.elem_type == _STRING and (found := tuple(_encoder_categories(graph, value.name)))
-    }
+    examples = {}
+    for value in graph.input:
+        if value.type.tensor_type.elem_type != _STRING:
+            continue
+        if categories := tuple(_encoder_categories(graph, value.name)):
+            examples[value.name] = categories
+    return examples
 
 
 def _encoder_categories(graph: Any, name: str) -> Iterator[str]:
@@ -213,8 +220,9 @@ def _encoder_categories(graph: Any, name: str) -> Iterator[str]:
     for node in graph.node:
         if reached.isdisjoint(node.input) or node.op_type in _VECTORIZERS:
             continue
-        if known := [text for attribute in node.attribute for text in _categories(attribute) if text]:
-            yield known[0].decode(errors="replace")
+        categories = [text for attribute in node.attribute for text in _categories(attribute) if text]
+        if categories:
+            yield categories[0].decode(errors="replace")
         else:
             reached.update(node.output)
 

@@ -41,7 +41,9 @@ def read_graph_with_weights(path: Path) -> Any:
     model = read_graph(path)
     # onnx's own loader rejects hard and symbolic links, which model stores use. The digest covers these files.
     files = {name: external_data_folder(path) / name for name in external_data_files(path)}
-    for tensor in filter(uses_external_data, _get_all_tensors(model)) if files else ():
+    if not files:
+        return model
+    for tensor in filter(uses_external_data, _get_all_tensors(model)):
         place = {entry.key: entry.value for entry in tensor.external_data}
         with files[place["location"]].open("rb") as file:
             file.seek(int(place.get("offset", 0)))

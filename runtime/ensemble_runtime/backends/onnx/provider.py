@@ -93,8 +93,11 @@ def _load_cuda_libraries() -> list[str]:
     # CUDA and cuDNN may be installed as Python packages, outside the dynamic loader's search path.
     with contextlib.redirect_stdout(sys.stderr):  # it prints its failures
         onnxruntime.preload_dlls()
-    major, missing = getattr(onnxruntime, "cuda_version", "").partition(".")[0], []
-    for name in _CUDA_LIBRARIES if major else ():
+    major = getattr(onnxruntime, "cuda_version", "").partition(".")[0]
+    if not major:
+        return []
+    missing = []
+    for name in _CUDA_LIBRARIES:
         try:
             ctypes.CDLL(name.format(major))
         except OSError:

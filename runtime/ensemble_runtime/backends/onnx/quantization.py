@@ -165,7 +165,7 @@ def quantize_graph(model: Any, ranges: Mapping[str, TensorRange], weight_bits: i
         consumers = [layer.node for layer in layers[name]]
         if layers[name][0].is_convolution and not found.smoothing:
             # With a quantized skip connection, the previous convolution writes only bytes.
-            consumers = [x for x in graph.node if x in consumers or (x.op_type == "Add" and name in x.input)]
+            consumers = [node for node in graph.node if node in consumers or _is_addition_of(node, name)]
         inserted.setdefault(consumers[0].output[0], []).extend(nodes)
         for layer in layers[name]:
             weights, own = layer.read_weights(), f"{layer.node.output[0]}:int8/weights"
@@ -185,6 +185,10 @@ def quantize_graph(model: Any, ranges: Mapping[str, TensorRange], weight_bits: i
             node.input[:] = [prefix if x == name else x for x in node.input]
     nodes = [new for node in graph.node for new in (*inserted.get(node.output[0], ()), node)]
     _replace_nodes(graph, nodes)
+
+
+def _is_addition_of(node: Any, tensor: str) -> bool:
+    return node.op_type == "Add" and tensor in node.input
 
 
 def use_integer_matmuls(model: Any) -> None:
@@ -238,13 +242,16 @@ def _round_weights(weights: Array, max_weight: int) -> Array:
     (Guo et al., "SQuant", ICLR 2022).
     """
     rounded: Array = np.rint(weights)
-    for axes in (2, 1) if weights.ndim > 2 else ():
-        errors = (rounded - weights).reshape(*weights.shape[:axes], -1)
-        excess = np.rint(errors.sum(axis=-1, keepdims=True))
-        if most := int(np.abs(excess).max()):  # the values nearest to a tie are rounded the other way
-            order, changes = np.argsort(-errors * np.sign(excess), axis=-1)[..., :most], np.zeros_like(errors)
-            np.put_along_axis(changes, order, np.sign(excess) * (np.arange(most) < np.abs(excess)), axis=-1)
-            rounded -= changes.reshape(weights.shape)
+    is_convolution = weights.ndim > 2
+    if is_convolution:
+        for axes in (2, 1):  # each kernel, then each filter
+            errors = (rounded - weights).reshape(*weights.shape[:axes], -1)
+            excess = np.rint(errors.sum(axis=-1, keepdims=True))
+            if most := int(np.abs(excess).max()):  # the values nearest to a tie are rounded the other way
+                order = np.argsort(-errors * np.sign(excess), axis=-1)[..., :most]
+                changes = np.zeros_like(errors)
+                np.put_along_axis(changes, order, np.sign(excess) * (np.arange(most) < np.abs(excess)), axis=-1)
+                rounded -= changes.reshape(weights.shape)
     return rounded.clip(-max_weight, max_weight).astype(np.int8)
 
 

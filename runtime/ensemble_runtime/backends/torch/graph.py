@@ -99,12 +99,11 @@ def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatPro
         if not _is_tensor(node) and not node.users:  # a constant argument of the export, such as None
             graph.erase_node(node)
     arguments = [(node, name) for node, name in arguments if _is_tensor(node) or node.users]
-    return FlatProgram(
-        cast_weights(torch.fx.GraphModule(unlifted, graph), precision),
-        tuple(name for _, name in arguments),
-        tuple(node.meta["val"].dtype if _is_tensor(node) else None for node, _ in arguments),
-        _leaf_names(spec.out_spec) if spec.out_spec is not None else (),
-    )
+    module = cast_weights(torch.fx.GraphModule(unlifted, graph), precision)
+    input_names = tuple(name for _, name in arguments)
+    input_types = tuple(node.meta["val"].dtype if _is_tensor(node) else None for node, _ in arguments)
+    output_names = _leaf_names(spec.out_spec) if spec.out_spec is not None else ()
+    return FlatProgram(module, input_names, input_types, output_names)
 
 
 def cast_weights(module: Any, precision: torch.dtype) -> Any:

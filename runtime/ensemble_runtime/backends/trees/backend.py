@@ -179,7 +179,11 @@ class TabularBackend(ModelBackend):
                 import_library(module)
             except OSError as error:
                 raise ModelInvalidError(f"{module} cannot be imported: {error}; install libgomp1") from error
-        allowed = None if is_pickled and source is None else (source and source.modules) or ()
+        allowed: tuple[str, ...] | None = ()
+        if source is not None:
+            allowed = source.modules or ()
+        elif is_pickled:
+            allowed = None  # any module beside the file
         status = path.stat()
         key = (path, status.st_size, status.st_mtime_ns, allowed)
         with import_from(external_data_folder(path), allowed) as finder, collect_version_warnings() as versions:

@@ -85,9 +85,9 @@ def _read_forest(text: str) -> Forest:
     for tree in trees:
         tree.check(int(header["max_feature_idx"]) + 1)
     kinds = {int(kind) for block in blocks for kind in set(block["decision_type"].split())}
-    is_plain = all(block.get("is_linear", "0") == "0" for block in blocks) and not any(
-        kind & _ZERO_IS_MISSING and not kind & _CATEGORICAL for kind in kinds
-    )
+    has_linear_leaves = any(block.get("is_linear", "0") != "0" for block in blocks)
+    is_zero_missing = any(kind & _ZERO_IS_MISSING and not kind & _CATEGORICAL for kind in kinds)
+    is_plain = not has_linear_leaves and not is_zero_missing
     return Forest(trees, np.zeros(scores), _find_link(header.get("objective", "custom")) if is_plain else None)
 
 

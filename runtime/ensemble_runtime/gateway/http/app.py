@@ -72,13 +72,17 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
     endpoints = Endpoints(service, page=serving.page and ui_port is (serving.page_port is not None))
     shard = service.config.shard is not None
     app = web.Application(middlewares=build_middlewares(service, _PUBLIC_ROUTES))
+    for paths, handler in (
+        (_model_paths("/infer"), endpoints.infer),
+        (tuple(f"{model}:predict" for model in _V1_MODELS), endpoints.predict),
+        (tuple(f"{model}:explain" for model in _V1_MODELS), endpoints.explain),
+        ((INVOCATIONS_PATH,), endpoints.invoke),
+    ):
+        _add_routes(app, (paths, "POST", endpoints.reject_on_shard if shard else handler))
+    if shard:
+        _add_routes(app, ((SHARD_INFER_PATH,), "POST", endpoints.infer_for_head))
     _add_routes(
         app,
-        (_model_paths("/infer"), "POST", endpoints.reject_on_shard if shard else endpoints.infer),
-        (tuple(f"{x}:predict" for x in _V1_MODELS), "POST", endpoints.reject_on_shard if shard else endpoints.predict),
-        (tuple(f"{x}:explain" for x in _V1_MODELS), "POST", endpoints.reject_on_shard if shard else endpoints.explain),
-        ((INVOCATIONS_PATH,), "POST", endpoints.reject_on_shard if shard else endpoints.invoke),
-        ((SHARD_INFER_PATH,) if shard else (), "POST", endpoints.infer_for_head),
         (("/",), "GET", endpoints.page),
         (("/v2", "/v2/"), "GET", endpoints.server),
         (("/openapi.json",), "GET", endpoints.openapi),

@@ -93,15 +93,14 @@ class ResponseEncoder:
         self._classes = tuple(map(encode_class_names, self._specs))
         self._types = tuple(np.dtype(spec.numpy) for spec in self._specs)
         self._members = tuple(member.name for member in config.members if not member.shadow)
-        rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
-        self._non_negative = {
-            spec.name
-            for spec, own in zip(config.outputs, rules, strict=True)
-            if own.predictions is Predictions.VALUES
-            and rule_traits(own.rule).needs_non_negative
-            and not (spec.text or spec.has_probabilities)
-        }
+        self._non_negative: set[str] = set()
         """Names of the outputs whose rule is undefined for negative values."""
+        for spec in config.outputs:
+            combination = config.combination.of(spec, config.outputs)
+            if combination.predictions is not Predictions.VALUES or spec.text or spec.has_probabilities:
+                continue
+            if rule_traits(combination.rule).needs_non_negative:
+                self._non_negative.add(spec.name)
         self._is_bf16 = tuple(spec.datatype is Datatype.BF16 for spec in self._specs)
         self._max_inline_rows = min(map(_count_inline_rows, self._specs))
         """A response with this many rows in all its outputs is small, whichever outputs they are."""

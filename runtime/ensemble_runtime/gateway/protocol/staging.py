@@ -86,9 +86,11 @@ class ValueCheck:
 def _describe_position(spec: TensorSpec, request: InferRequest, position: list[int]) -> str:
     """Describe an element of a row by its column name, or else by its index."""
     column = position[-1] if position else 0
-    names = spec.columns or [part.name for part in request.parts if len(request.shapes) == 1 and part.width == 1]
     if len(position) > 1:
         return f"element {position}" + (f", column '{spec.columns[column]}'" if spec.columns else "")
+    names = spec.columns
+    if not names and len(request.shapes) == 1:
+        names = tuple(part.name for part in request.parts if part.width == 1)
     return f"column '{names[column]}'" if names else f"column {column}"
 
 
@@ -170,11 +172,12 @@ class StagedInputs:
             spec = self._specs[part.index]
             rows = view_elements(self._lease.input(part.index), spec.numpy).reshape(self._request.rows, -1)
             part.write(spec, rows, self._encoded)
-        for index, raw in () if self._request.parts else self._encoded.items():
-            try:
-                self._convert(index, raw)
-            except ValueError as error:
-                raise bad_request(f"inputs: '{self._specs[index].name}': {error}") from None
+        if not self._request.parts:
+            for index, raw in self._encoded.items():
+                try:
+                    self._convert(index, raw)
+                except ValueError as error:
+                    raise bad_request(f"inputs: '{self._specs[index].name}': {error}") from None
         for index, spec in enumerate(self._specs):
             if spec.datatype is Datatype.BOOL and self._max_byte(index) > 1:
                 raise bad_request(f"inputs: the bytes of BOOL input '{spec.name}' must be 0 or 1")

@@ -198,13 +198,14 @@ def _collect_transform_workers(workers: Collection[TransformWorkerStatus]) -> It
 def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:
     up = {remote.name: float(remote.connections > 0) for remote in remotes}
     yield _gauge("ensemble_remote_up", "Whether the shard can be reached.", up, "remote")
-    for name, text, values in (
-        ("requests", "Batches sent to the shard.", {r.name: r.requests for r in remotes}),
-        ("sent_bytes", "Bytes sent to the shard.", {r.name: r.sent_bytes for r in remotes}),
-        ("received_bytes", "Bytes received from the shard.", {r.name: r.received_bytes for r in remotes}),
-        ("lost_connections", "Lost connections to the shard.", {r.name: r.lost for r in remotes}),
-    ):
-        yield _counter(f"ensemble_remote_{name}", text, values, "remote")
+    requests = {remote.name: remote.requests for remote in remotes}
+    yield _counter("ensemble_remote_requests", "Batches sent to the shard.", requests, "remote")
+    sent = {remote.name: remote.sent_bytes for remote in remotes}
+    yield _counter("ensemble_remote_sent_bytes", "Bytes sent to the shard.", sent, "remote")
+    received = {remote.name: remote.received_bytes for remote in remotes}
+    yield _counter("ensemble_remote_received_bytes", "Bytes received from the shard.", received, "remote")
+    lost = {remote.name: remote.lost for remote in remotes}
+    yield _counter("ensemble_remote_lost_connections", "Lost connections to the shard.", lost, "remote")
 
 
 def _collect_processes(health: Health) -> Iterator[Metric]:

@@ -145,11 +145,13 @@ def build_member_spans(trace: RequestTrace) -> list[SpanData]:
         by_member.setdefault(batch.member, []).append(batch)
     spans = []
     for member, batches in by_member.items():
-        # A cascade can end before it reaches a missing member.
-        if sent := [at for at, members in trace.dispatches if members is None or member in members]:
-            ended = max(sent[-1], max((batch.ended or trace.ended for batch in batches), default=trace.ended))
-            attributes = _batch_attributes(sent[-1], batches)
-            spans.append(SpanData(member, sent[-1], ended, attributes, trace.missing.get(member)))
+        dispatch_times = [at for at, members in trace.dispatches if members is None or member in members]
+        if not dispatch_times:
+            continue  # a cascade can end before it reaches a missing member
+        started = dispatch_times[-1]
+        ended = max((batch.ended or trace.ended for batch in batches), default=trace.ended)
+        attributes = _batch_attributes(started, batches)
+        spans.append(SpanData(member, started, max(started, ended), attributes, trace.missing.get(member)))
     return sorted(spans, key=lambda span: span.ended)
 
 
