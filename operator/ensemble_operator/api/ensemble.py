@@ -343,8 +343,6 @@ class EnsembleSpec(Schema):
             return
         if not any(transform.parse_options().reads_members for transform in self.transforms or ()):
             yield ("combination", "rule"), "no transform reads the members' outputs; choose a rule such as Mean"
-        if self.rollout.analysis is not None:
-            yield ("rollout", "analysis"), "it compares combined rows, which the rule Transform lacks; remove it"
 
     def _check_combination(self, *, evaluated: bool) -> Iterator[tuple[Path, str]]:
         rule, weights = self.combination.rule, [member.weight for member in self.members if not member.shadow]

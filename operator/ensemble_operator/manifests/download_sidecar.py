@@ -17,9 +17,9 @@ from ensemble_operator.manifests.container import build_container
 from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.pod import CONFIG_FILE, CONFIG_FOLDER, UPDATE_PATH
+from ensemble_operator.manifests.revision import FIRST_RELEASE_WITH_FITTED_FIELDS
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_runtime.config.updates import SIDECARS_VARIABLE
-from ensemble_runtime.config.verification import SAMPLES_KEY
+from ensemble_runtime.config.updates import SIDECARS_VARIABLE, list_fitted_files, list_version_files
 
 _FIRST_RELEASE = 5
 """The first release whose runtime has the subcommand."""
@@ -30,10 +30,12 @@ _SHARED_VOLUMES = ("config", "update", "cache")
 
 
 def select_download_secrets(spec: EnsembleSpec, runtime_release: int) -> dict[str, str]:
-    """Return the Secrets that new pods get sidecars for, by member name or `SAMPLES_KEY`."""
-    secrets = {member.name: member.model.secret_name for member in spec.members if member.model.secret_name}
-    if spec.verification is not None and spec.verification.secret_name:
-        secrets[SAMPLES_KEY] = spec.verification.secret_name
+    """Return the Secrets that new pods get sidecars for, by the keys of `list_version_files`."""
+    sources = list_version_files(spec)
+    if runtime_release < FIRST_RELEASE_WITH_FITTED_FIELDS:
+        for key in list_fitted_files(spec):
+            del sources[key]
+    secrets = {key: source.secret_name for key, source in sources.items() if source.secret_name}
     is_needed = bool(secrets) and _can_replace_models_in_place(spec) and not spec.devices.simulated
     return secrets if is_needed and _has_subcommand(spec, runtime_release) else {}
 
@@ -44,7 +46,7 @@ def _can_replace_models_in_place(spec: EnsembleSpec) -> bool:
         return False
     if rollout.in_place or rollout.analysis is not None:
         return True
-    # A pickled transform is fitted together with the models, and a new one needs new pods anyway.
+    # A pickled transform is refitted with all models, whose second copy fits only in memory that the spec reserves.
     return not any(transform.allow_pickle for transform in spec.transforms or ())
 
 

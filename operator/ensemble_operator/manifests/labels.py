@@ -43,6 +43,8 @@ UPDATE = f"{GROUP}/update"
 """The `Update` that a pod's runtime reads through the downward API. Pods of older releases lack it."""
 VERSION, CANDIDATE = f"{GROUP}/version", f"{GROUP}/candidate"
 """The IDs of the versions in that `Update`."""
+FITTED = f"{GROUP}/fitted"
+"""The hash of the `FittedFields` in a pod's configuration. A pod whose runtime cannot replace them lacks it."""
 MODEL_BYTES = f"{GROUP}/model-bytes"
 """The part of a pod's memory limit that models may use."""
 _MAX_UPDATE_LENGTH = 128 * 1024

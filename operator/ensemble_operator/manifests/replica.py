@@ -42,9 +42,11 @@ from ensemble_operator.manifests.resources import (
     split_plan_by_pod,
 )
 from ensemble_operator.manifests.revision import (
+    FIRST_RELEASE_WITH_FITTED_FIELDS,
     SPEC_REVISION_LABEL,
     PodRevision,
     VersionId,
+    hash_fitted_fields,
     hash_replica,
     hash_spec_revision,
     hash_version,
@@ -150,13 +152,20 @@ def build_replica_objects(
             **labels.annotate_stage_ratios(cascade.reached if cascade else ()),
             **labels.annotate_transform_cores(_get_transform_cores(part, plan)),
             labels.MODEL_BYTES: str(max(0, limit - resources.memory_bytes + model_bytes + SLACK_BYTES)),
-            **labels.annotate_update(Update(current=Version.of(config, version or spec_version))),
+            **_annotate_version(Version.of(config, version or spec_version), settings.runtime_release),
             **labels.annotate_download_secrets(download_secrets),
             labels.MOVABLE: "true",
         }
         metadata = owner.metadata(name, pod_labels, annotations)
         objects.append(template.to_pod(metadata))
     return objects
+
+
+def _annotate_version(version: Version, runtime_release: int) -> labels.Labels:
+    annotations = labels.annotate_update(Update(current=version.without_fitted_fields()))
+    if runtime_release >= FIRST_RELEASE_WITH_FITTED_FIELDS:
+        annotations[labels.FITTED] = hash_fitted_fields(version)
+    return annotations
 
 
 def _get_transform_cores(part: PodPlan, plan: Plan) -> labels.TransformCores | None:
@@ -205,7 +214,9 @@ def _compute_update_bytes(spec: EnsembleSpec, part: PodPlan, plan: Plan, limits:
     """Return the memory to request for in-place updates, if the spec opts in and the namespace allows it."""
     if not (spec.rollout.in_place or (spec.rollout.in_place is None and spec.rollout.analysis)):
         return 0
-    spare = compute_spare_bytes(part, plan)
+    # Models that come with fitted transforms or with stored samples are usually retrained together.
+    is_replaced_whole = spec.verification is not None or any(transform.files for transform in spec.transforms or ())
+    spare = compute_spare_bytes(part, plan, is_replaced_whole=is_replaced_whole)
     allowed = min(limits.most.get(MEMORY, math.inf), limits.hard.get(MEMORY, math.inf) / max(1, spec.replicas))
     return spare if needed + spare <= allowed else 0
 

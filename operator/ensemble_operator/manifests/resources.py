@@ -195,9 +195,10 @@ def _compute_transform_requests(plan: Plan) -> tuple[int, int]:
     return MILLIS * transform.cores, transform.stage.compute_memory(transform.workers)
 
 
-def compute_spare_bytes(part: PodPlan, plan: Plan) -> int:
+def compute_spare_bytes(part: PodPlan, plan: Plan, *, is_replaced_whole: bool) -> int:
     """Return the host memory for a second copy of a pod's largest member, within the memory of its CPU devices.
 
+    With `is_replaced_whole`, it is for all members and the transform workers.
     A pod with GPUs needs none: it requests host memory for their weights, and uses that only while it loads them.
     """
     if part.of(DeviceKind.CPU) != part.devices:
@@ -207,7 +208,16 @@ def compute_spare_bytes(part: PodPlan, plan: Plan) -> int:
     for cell in part.cells:
         sizes[groups.get(cell[1], cell[1])] += get_host_bytes(cell, plan)
     unused = sum(device.memory_bytes for device in part.devices) - sizes.total()
-    return max(0, min(_round_up_to_mib(int(_GROWTH * max(sizes.values()))), unused // MIB * MIB))
+    needed = sizes.total() + compute_worker_set_bytes(part, plan) if is_replaced_whole else max(sizes.values())
+    return max(0, min(_round_up_to_mib(int(_GROWTH * needed)), unused // MIB * MIB))
+
+
+def compute_worker_set_bytes(part: PodPlan, plan: Plan) -> int:
+    """Return the memory of a second set of transform workers. The two sets share the memory for items."""
+    transform = plan.transform
+    if transform is None or not part.head:
+        return 0
+    return transform.workers * transform.stage.idle_worker_bytes
 
 
 def compute_extra_gateway_millis(gateways: int) -> int:

@@ -34,6 +34,7 @@ from ensemble_operator.manifests.objects import Object, Owner, append_suffix, du
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Member, Schema
 from ensemble_runtime.config.analysis import Verdict
+from ensemble_runtime.config.updates import Version
 
 VersionId = NewType("VersionId", str)
 """Identifies what pods serve: the fields that they are built from, and the model digests."""
@@ -48,6 +49,9 @@ RolloutId = NewType("RolloutId", str)
 
 POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
+
+FIRST_RELEASE_WITH_FITTED_FIELDS = 7
+"""Earlier runtimes replace only members and samples in place, and analyze only combined rows."""
 
 _POD_FIELDS = (
     "restarted_at",
@@ -101,6 +105,11 @@ def hash_version(spec: EnsembleSpec, digests: Mapping[str, str]) -> VersionId:
 def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> PodRevision:
     """Return the default pod revision of a spec, which is the version that its pods start with."""
     return PodRevision(hash_version(spec, digests))
+
+
+def hash_fitted_fields(version: Version) -> str:
+    """Return the value of `labels.FITTED` for a pod that starts with this version."""
+    return hash_json(version.model_dump(mode="json", include={"fitted"}), 16)
 
 
 def hash_replica(plan: Plan, pod_revision: PodRevision, collisions: int = 0) -> str:

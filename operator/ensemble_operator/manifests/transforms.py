@@ -137,6 +137,7 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
         workers=count_transform_workers(transforms, spec.serving),
         has_fixed_workers=spec.serving.transform_workers is not None,
         worker_bytes=_compute_worker_bytes(spec, profile),
+        idle_worker_bytes=_WORKER_BYTES + min(point.memory_bytes for point in profile.points),
         item=facts.item,
         item_bytes=facts.item_bytes,
         files=facts.files,

@@ -19,7 +19,7 @@ _BISECTIONS = 30
 
 
 class Analysis(Schema):
-    """The checks that a changed member must pass on live traffic before it serves."""
+    """The checks that a new version must pass on live traffic before it serves."""
 
     min_rows: int = Field(
         1000, ge=1, le=10**9, description="Rows to compare before a change can pass. It can fail on fewer."

@@ -2488,13 +2488,13 @@ spec:
                     - WhenFree
                     type: string
                   inPlace:
-                    description: 'Whether the strategy RollingUpdate changes settings and replaces members inside running
-                      pods where it can. With true, or with `analysis`, new pods on CPUs also request memory for a second
-                      copy of their largest member. Default: in place, within the memory that the pods have anyway.'
+                    description: 'Whether the strategy RollingUpdate replaces settings, members and the files of transforms
+                      inside running pods where it can. With true, or with `analysis`, new pods on CPUs also request memory
+                      for the second version. Default: in place, within the memory that the pods have anyway.'
                     type: boolean
                   analysis:
-                    description: Compare a changed member with the serving one on live traffic, and promote it only if it
-                      passes. A changed member that cannot be loaded in place waits for `ensemblectl promote`.
+                    description: Compare a version with new models or transform files with the serving one on live traffic,
+                      and promote it only if it passes. One that cannot be loaded in place waits for `ensemblectl promote`.
                     type: object
                     properties:
                       minRows:

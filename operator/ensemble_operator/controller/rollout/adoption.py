@@ -47,6 +47,7 @@ class AdoptedPod:
     """The files that its sidecars download, each with its Secret."""
     cannot_pull: bool = False
     is_head: bool = True
+    can_replace_fitted_fields: bool = False
 
     @property
     def is_available(self) -> bool:
@@ -80,6 +81,7 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             is_updatable=labels.UPDATE in pod.annotations,
             download_secrets=labels.parse_download_secrets(pod.annotations),
             cannot_pull=pod.cannot_pull,
+            can_replace_fitted_fields=labels.FITTED in pod.annotations,
             is_head=pod.is_head,
             transform=labels.parse_transform_cores(pod.annotations),
         )

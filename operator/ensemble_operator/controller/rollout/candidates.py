@@ -14,6 +14,13 @@ from ensemble_operator.controller.kube.records import SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.manifests.model_volumes import list_claims, list_ensemble_claims
 from ensemble_operator.manifests.revision import RolloutState, VersionId, hash_version
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.updates import (
+    describe_fixed_change,
+    has_new_transform_files,
+    list_fitted_files,
+    list_fixed_differences,
+)
 from ensemble_runtime.config.verification import SAMPLES_KEY
 
 _LOCATION = {"uri", "sha256", "secret_name"}
@@ -59,12 +66,16 @@ def begin_rollout(
     spec = desired.spec
     state = desired.state
     analysis = spec.rollout.analysis
-    if analysis is not None and not _has_new_members(desired, good.spec.members, good.record.digests):
+    if analysis is not None and not _has_new_steps(desired, good, good.spec.members):
         analysis = None
     if analysis is not None and (state.is_revert or _has_served(desired, list_served())):
         analysis = None
         state = state.update(is_revert=True)
-    obstacle = _check_specs(good, spec, desired.digests) or _check_pods(good, desired, pods)
+    obstacle = (
+        _check_specs(good, spec, desired.digests)
+        or _check_runtime(good, spec, pods, is_analyzed=analysis is not None)
+        or _check_pods(good, desired, pods)
+    )
     # A revert must be stored as one before it proceeds, because that overwrites the evidence that it has served.
     if obstacle is not None and analysis is None and state.phase is None and not state.is_revert:
         return state.update(method=spec.rollout.strategy.value, phase=RolloutPhase.REPLACING, reason=obstacle)
@@ -72,17 +83,19 @@ def begin_rollout(
 
 
 def _has_served(desired: PendingSpec, served_specs: Iterable[ServedSpec]) -> bool:
-    """Return whether clients have already had the outputs of all the desired members, in one version."""
+    """Return whether clients have already had the outputs of all the desired members and transforms, in one version."""
     for served in served_specs:
         members = [member for member in served.spec.members if not member.shadow]
-        if not _has_new_members(desired, members, served.record.digests):
+        if not _has_new_steps(desired, served, members):
             return True
     return False
 
 
-def _has_new_members(desired: PendingSpec, members: Iterable[MemberSpec], digests: Mapping[str, str]) -> bool:
-    """Return whether the desired spec has a member, other than a shadow, that differs from these."""
-    before = {member.name: _identify_member(member, digests) for member in members}
+def _has_new_steps(desired: PendingSpec, served: ServedSpec, members: Iterable[MemberSpec]) -> bool:
+    """Return whether the desired spec has other transform files, or a combined member that differs from these."""
+    if has_new_transform_files(served.spec, desired.spec):
+        return True
+    before = {member.name: _identify_member(member, served.record.digests) for member in members}
     serving = (member for member in desired.spec.members if not member.shadow)
     return any(before.get(member.name) != _identify_member(member, desired.digests) for member in serving)
 
@@ -100,16 +113,61 @@ def _check_specs(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str
         return f"rollout.strategy is {rollout.strategy}"
     if rollout.mix_revisions is False and (spec.replicas > 1 or spec.autoscaling is not None):
         return "rollout.mixRevisions is false, and pods do not switch at the same instant"
-    before, after = (one.model_dump(by_alias=True, exclude=_IN_PLACE_FIELDS) for one in (good.spec, spec))
-    if fields := [f"spec.{name}" for name in before | after if before.get(name) != after.get(name)]:
-        return f"the change to {', '.join(fields)} cannot be made in place"
+    return (
+        _check_fixed_fields(good.spec, spec)
+        or _check_members(good, spec, digests)
+        or _check_fitted_files(good.spec, spec)
+        or _check_verification(good.spec, spec)
+    )
+
+
+def _check_fixed_fields(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
+    before, after = (spec.model_dump(by_alias=True, exclude=_IN_PLACE_FIELDS) for spec in (running, desired))
+    paths = [("spec", *path) for path in list_fixed_differences(before, after)]
+    if not paths:
+        return None
+    fields = dict.fromkeys(f"spec.{path[1]}" for path in paths)
+    return describe_fixed_change(paths) or f"the change to {', '.join(fields)} cannot be made in place"
+
+
+def _check_members(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str]) -> str | None:
     for old, new in zip(good.spec.members, spec.members, strict=True):
         if digests[new.name] == good.record.digests[new.name]:
             if (old.model.uri, old.model.secret_name) != (new.model.uri, new.model.secret_name):
                 return f"the file of member '{new.name}' has moved, and only a new pod checks its location"
         elif claims := set(list_claims([new.model])) - set(list_ensemble_claims(good.spec)):
             return f"member '{new.name}' is on claim {min(claims)}, which the pods do not mount"
-    return _check_verification(good.spec, spec)
+    return None
+
+
+def _check_fitted_files(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
+    """Return why the running pods cannot use the desired files of the transforms and the explanations."""
+    before = list_fitted_files(running)
+    for key, source in list_fitted_files(desired).items():
+        # The digests of such files come from the transforms' profile, and are part of the pods' names.
+        if running.transforms != desired.transforms and None in (source.sha256, before[key].sha256):
+            return f"{key} needs a `sha256` in both versions"
+        if source.sha256 == before[key].sha256 and source.uri != before[key].uri:
+            return f"{key} has moved, and only a new pod checks its location"
+        claims = set(list_claims([source])) - set(list_ensemble_claims(running))
+        if claims:
+            return f"{key} is on claim {min(claims)}, which the pods do not mount"
+    return None
+
+
+def _check_runtime(
+    good: ServedSpec, spec: EnsembleSpec, pods: Sequence[AdoptedPod], *, is_analyzed: bool
+) -> str | None:
+    """Return why a pod of an earlier release would apply only a part of the change, or analyze it wrongly."""
+    running = [pod for pod in pods if pod.serving and pod.pod_revision == good.record.pod_revision]
+    if all(pod.can_replace_fitted_fields for pod in running):
+        return None
+    for name in ("transforms", "inputs", "explanation"):
+        if getattr(good.spec, name) != getattr(spec, name):
+            return f"the pods have an earlier runtime, which cannot change spec.{name} in place"
+    if is_analyzed and not rule_traits(spec.combination.rule).combines:
+        return "the pods have an earlier runtime, which cannot compare the results of transforms"
+    return None
 
 
 def _check_verification(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
@@ -139,6 +197,10 @@ def _check_secrets(good: ServedSpec, desired: PendingSpec, available: Mapping[st
     needed = {member.name: member.model.secret_name for member in replaced}
     if spec.verification is not None and spec.verification != good.spec.verification:
         needed[SAMPLES_KEY] = spec.verification.secret_name
+    before = list_fitted_files(good.spec)
+    for key, source in list_fitted_files(spec).items():
+        if source != before[key]:
+            needed[key] = source.secret_name
     for file, secret in needed.items():
         if secret == available.get(file):
             continue

@@ -31,6 +31,7 @@ from ensemble_operator.manifests.replica import build_pod_configs
 from ensemble_operator.manifests.resources import (
     MIB,
     PodPlan,
+    compute_worker_set_bytes,
     get_cell_bytes,
     get_incremental_bytes,
     list_summing_gpu_groups,
@@ -43,6 +44,7 @@ from ensemble_operator.manifests.revision import (
     SpecRevision,
     VersionId,
     build_controller_revision,
+    hash_fitted_fields,
     hash_spec_revision,
     hash_version,
 )
@@ -50,7 +52,8 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, judge, pool
 from ensemble_runtime.config.analysis import Outcome as AnalysisOutcome
-from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState, Version, check_in_place
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.updates import InPlaceChange, Update, UpdatePhase, UpdateState, Version, check_in_place
 from ensemble_runtime.errors import EnsembleError
 
 _KILLED = 137
@@ -221,12 +224,31 @@ class _UpdateBuilder:
             if place not in self.configs:
                 continue
             update = Update(
-                current=Version.of(self.configs[place][1], version),
-                candidate=Version.of(self.candidate_configs[place][1], offered) if offered else None,
+                current=self._build_version(pod, self.configs[place][1], version),
+                candidate=self._build_version(pod, self.candidate_configs[place][1], offered) if offered else None,
                 analysis=analysis if offered else None,
             )
             found[name] = labels.annotate_update(update)
         return found
+
+    def _build_version(self, pod: ManagedPod, config: RuntimeConfig, version_id: str) -> Version:
+        """Return a version for a pod, with its fitted fields only if the pod needs them.
+
+        A user's own image may have an earlier runtime than the pod records. That rejects an update with those fields,
+        and so neither applies half of it, nor analyzes the combined rows of a rule that has none.
+        """
+        version = Version.of(config, version_id)
+        started_with = pod.annotations.get(labels.FITTED)
+        spec = self.ensemble.spec
+        compares_results = spec.rollout.analysis is not None and not rule_traits(spec.combination.rule).combines
+        is_needed = compares_results or started_with != hash_fitted_fields(version)
+        return version if started_with is not None and is_needed else version.without_fitted_fields()
+
+    def _fits_annotations(self, current: RuntimeConfig, candidate: RuntimeConfig, pod: ManagedPod) -> bool:
+        update = Update(
+            current=self._build_version(pod, current, "a"), candidate=self._build_version(pod, candidate, "b")
+        )
+        return bool(labels.annotate_update(update))
 
     def _advance_candidate(self, candidate: Candidate) -> UpdateStep:
         state, command, analysis = candidate.state, self.record.command, candidate.analysis
@@ -308,26 +330,29 @@ class _UpdateBuilder:
                 yield f"pod {name} does not report its version: it is unreachable, or has an earlier runtime"
             elif (report.state.candidate, report.state.phase) == (version, UpdatePhase.FAILED):
                 yield f"pod {name} cannot switch in place: {report.state.reason}"
+            elif report.state.phase is UpdatePhase.FAILED and report.state.candidate is None:
+                yield f"pod {name} rejects the update, as an earlier runtime does: {report.state.reason}"
 
     def _check_plans(self, candidate: Candidate) -> tuple[str | None, tuple[str, ...]]:
-        """Return why a pod cannot switch to the candidate, or else None and the members that the pods must load."""
+        """Return why a pod cannot switch to the candidate, or else None and what the pods must load."""
         if not (self.configs and self.ready):
             return "no replica is serving as planned", ()
         loads: dict[str, None] = {}
-        budgets = {_locate(pod): labels.parse_model_bytes(pod.annotations) for pod in self.pods.values()}
+        pods = {_locate(pod): pod for pod in self.pods.values()}
         for place, (part, config) in self.configs.items():
             change = check_in_place(config, desired := self.candidate_configs[place][1])
             if change.reason:
                 return change.reason, ()
-            if not labels.annotate_update(Update(current=Version.of(config, "a"), candidate=Version.of(desired, "b"))):
+            if place in pods and not self._fits_annotations(config, desired, pods[place]):
                 return "the two versions are too large for a pod's annotations", ()
             plan = self.decision.placement.plans[place[0]]
             summed = {member for cells in list_summing_gpu_groups(part, plan, config) for _, member, _ in cells}
             if summed.intersection(change.loads):
                 return "a fused group with large outputs needs the memory of running requests to load on a GPU", ()
-            if change.loads and (shortfall := _check_memory(part, plan, change.loads, candidate, budgets.get(place))):
+            shortfall = _check_memory(part, plan, change, candidate, pods.get(place))
+            if shortfall:
                 return shortfall, ()
-            loads |= dict.fromkeys(change.loads)
+            loads |= dict.fromkeys(change.loaded_names)
         return None, tuple(loads)
 
     def _explain_in_place(self, candidate: Candidate, loads: Sequence[str]) -> str:
@@ -394,27 +419,32 @@ class _UpdateBuilder:
 
 
 def _check_memory(
-    part: PodPlan, plan: Plan, loads: Sequence[str], candidate: Candidate, model_bytes: int | None
+    part: PodPlan, plan: Plan, change: InPlaceChange, candidate: Candidate, pod: ManagedPod | None
 ) -> str | None:
-    """Return why a pod cannot hold the models of `loads` beside those that serve, or None if it can.
+    """Return why a pod cannot load a change beside the version that serves, or None if it can.
 
     Args:
         part: The pod's devices and cells.
         plan: The plan of its replica.
-        loads: The members to load. One without a new profile is assumed to be as large as before.
+        change: What to load. A member without a new profile is assumed to be as large as before.
         candidate: The version that they belong to.
-        model_bytes: The host memory for models within the pod's limit, or None if the pod does not exist yet.
+        pod: The pod, or None if it does not exist yet.
     """
-    needed, free = Counter[str](), dict[str, int]()
+    model_bytes = None if pod is None else labels.parse_model_bytes(pod.annotations)
+    host = f"the memory limit of the pod on {part.node}"
+    needed = Counter[str]()
+    free = {host: model_bytes or 0}
+    if change.loads_transforms and pod is not None:
+        needed[host] = compute_worker_set_bytes(part, plan)
     for cell in part.cells:
         device, member, size = cell
         on_cpu = device.kind is DeviceKind.CPU
         if on_cpu and model_bytes is None:
             continue
-        where = f"the memory limit of the pod on {device.node}" if on_cpu else f"{device.name} of {device.node}"
-        free.setdefault(where, model_bytes or 0 if on_cpu else device.memory_bytes)
+        where = host if on_cpu else f"{device.name} of {device.node}"
+        free.setdefault(where, device.memory_bytes)
         free[where] -= get_cell_bytes(cell, plan) if on_cpu else get_incremental_bytes(cell, plan)
-        if member not in loads:
+        if member not in change.loads:
             continue
         profile = candidate.get_profile(member, device.type)
         if profile is None:
@@ -423,6 +453,12 @@ def _check_memory(
             needed[where] += point.memory_bytes
         else:
             return f"the new profile of member '{member}' lacks the batch size {size}, at which it runs"
+    return _describe_shortfall(needed, free, change.loaded_names, candidate)
+
+
+def _describe_shortfall(
+    needed: Mapping[str, int], free: Mapping[str, int], loads: Sequence[str], candidate: Candidate
+) -> str | None:
     for where, size in needed.items():
         if size > free[where]:
             amounts = f"{size // MIB} MiB, and {where} has {max(0, free[where]) // MIB} MiB free"

@@ -30,6 +30,7 @@ from ensemble_operator.manifests.revision import (
     merge_spec,
     restore_spec,
 )
+from ensemble_operator.manifests.transforms import get_transform_key
 
 _RESTARTED_AT = "restartedAt"
 
@@ -81,7 +82,7 @@ class VersionSelector:
         good = self._restore(find_last_good(self.history, spec_revision), spec) if is_applied else None
         if good is None:
             return Selection(spec, self._build_rollout(digests, version, RolloutState()))
-        estimates = {new: old for new, old in good.record.state.estimates.items() if new in digests.values()}
+        estimates = _keep_estimates(good.record.state.estimates, spec, digests)
         if version == good.version:
             state = RolloutState(version=good.record.state.version, estimates=estimates)
             return Selection(spec, self._build_rollout(digests, version, state, good=good))
@@ -273,6 +274,14 @@ class VersionSelector:
 
     def _is_lost(self, pod: AdoptedPod) -> bool:
         return any(device.node in self.unavailable_nodes for device in pod.devices)
+
+
+def _keep_estimates(estimates: Mapping[str, str], spec: EnsembleSpec, digests: Mapping[str, str]) -> dict[str, str]:
+    """Return the estimates for the models and the transforms that a spec still has."""
+    used = set(digests.values())
+    if estimates and spec.transforms:
+        used.add(get_transform_key(spec)[0])
+    return {new: old for new, old in estimates.items() if new in used}
 
 
 def _with_desired(

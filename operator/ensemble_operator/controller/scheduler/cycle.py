@@ -112,6 +112,7 @@ from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
 from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.scheduler.transforms import (
     assign_transform_cores,
+    estimate_transform_profile,
     find_missing_transform_profile,
 )
 from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
@@ -385,13 +386,18 @@ class _SchedulingCycle:
         candidate = rollout.candidate
         if candidate is not None and candidate.obstacle is not None:
             return replace(draft, profiling=replace(draft.profiling, background=()))
+        serving = spec
         spec, digests = (spec, rollout.digests) if candidate is None else (candidate.spec, candidate.digests)
         blocking = {profile.key for profile in draft.profiling.missing}
         missing = find_missing_profiles(spec, digests, devices, measured, self._cluster, namespace)
         background = tuple(profile for profile in missing if profile.key not in blocking)
         estimated = tuple(dict.fromkeys(profile.member for profile in background))
         if candidate is not None:
-            rollout = replace(rollout, pending=add_candidate_profiles(candidate, rollout, estimated, measured))
+            candidate = add_candidate_profiles(candidate, rollout, estimated, measured)
+            candidate = estimate_transform_profile(candidate, serving, rollout.state.estimates, measured)
+            rollout = replace(rollout, pending=candidate)
+        elif not any(profile.is_transform for profile in draft.profiling.missing):
+            background += find_missing_transform_profile(spec, measured, self._cluster, namespace)
         profiling = replace(draft.profiling, background=background, estimated=estimated)
         return replace(draft, rollout=rollout, profiling=profiling)
 
@@ -624,6 +630,7 @@ class _SchedulingCycle:
             outdated=holding.outdated & replica_indices,  # the others are scaled down
             scheduled=find_scheduled_replicas(pods, pod_revision),
             up_to_date=holding.up_to_date,
+            updated_pod_revision=pod_revision if rollout.state.is_promoted_in_place else None,
             accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
             stuck=find_stuck_replicas(held, pods, avoid, faults),

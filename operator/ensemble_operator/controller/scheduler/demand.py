@@ -128,6 +128,8 @@ class Demand:
     """The release of its pods' runtime, on which their sidecars depend."""
     legacy_problem: Problem | None = None
     """See `Holdings.legacy_problem`."""
+    updated_pod_revision: PodRevision | None = None
+    """The revision of its pods, if they were updated in place to the current spec."""
 
     @property
     def max_surge(self) -> int:

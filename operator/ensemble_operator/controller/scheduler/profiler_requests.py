@@ -76,7 +76,7 @@ def list_profiler_requests(demands: Collection[ProfilingDemand]) -> list[Profile
     """Return a request for each profiling pod that is to be created, or to be moved off a node that rejects it."""
     requests = [request for demand in demands for request in _list_missing(demand)]
     background = [
-        (demand, profile) for demand in demands for profile in demand.profiling.background if profile.last_error is None
+        (demand, profile) for demand in demands for profile in demand.profiling.background if _needs_device(profile)
     ]
     if any(profile.measuring for _, profile in background):  # they are measured one at a time
         return requests

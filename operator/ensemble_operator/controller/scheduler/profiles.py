@@ -329,16 +329,25 @@ def add_estimates(table: ProfileTable, estimates: Mapping[str, str]) -> ProfileT
     return replace(table, profiles={**table.profiles, **guessed}) if guessed else table
 
 
+def _choose_stand_in(digest: str, serving: RolloutDecision, measured: ProfileTable) -> str:
+    """Return a serving model's digest, or that of its own stand-in if some device type still depends on that."""
+
+    def list_types(wanted: str) -> set[str]:
+        return {device_type for profiled, device_type, _, _ in measured.profiles if profiled == wanted}
+
+    earlier = serving.state.estimates.get(digest, digest)
+    return digest if list_types(digest) >= list_types(earlier) else earlier
+
+
 def add_candidate_profiles(
     candidate: Candidate, serving: RolloutDecision, estimated: Iterable[str], measured: ProfileTable
 ) -> Candidate:
     """Return the candidate with the profiles of its new models, and with stand-ins for the `estimated` members."""
-    profiled = {digest for digest, _, _, _ in measured.profiles}
     estimates = {}
     for name in estimated:
         old = serving.digests[name]
         if old != candidate.digests[name]:
-            estimates[candidate.digests[name]] = old if old in profiled else serving.state.estimates.get(old, old)
+            estimates[candidate.digests[name]] = _choose_stand_in(old, serving, measured)
     changed = [m for m in candidate.spec.members if candidate.digests[m.name] != serving.digests[m.name]]
     profiles = {}
     for member in changed:

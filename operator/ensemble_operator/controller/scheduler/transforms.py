@@ -7,12 +7,12 @@ keeps them until its spec or the transforms' profile changes.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.controller.decision import TRANSFORMS, ClusterIndex, MissingProfile
+from ensemble_operator.controller.decision import TRANSFORMS, Candidate, ClusterIndex, MissingProfile
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.scheduler.demand import Demand, compute_pod_overhead, get_device_limit
 from ensemble_operator.controller.scheduler.ledger import Ledger
@@ -49,6 +49,18 @@ def find_missing_transform_profile(
         pod=name,
     )
     return (missing,)
+
+
+def estimate_transform_profile(
+    candidate: Candidate, serving: EnsembleSpec, estimates: Mapping[str, str], measured: ProfileTable
+) -> Candidate:
+    """Let the profile of the serving transforms stand in for a candidate's. `estimates` are those of `serving`."""
+    if not serving.transforms or find_transform_profile(candidate.spec, measured) is not None:
+        return candidate
+    stand_in = get_transform_key(serving)[0]
+    if find_transform_profile(serving, measured) is None:
+        stand_in = estimates.get(stand_in, stand_in)
+    return replace(candidate, estimates={**candidate.estimates, get_transform_key(candidate.spec)[0]: stand_in})
 
 
 def needs_gpu_node(left: Ledger, constraints: NodeConstraints) -> bool:
@@ -95,7 +107,10 @@ def _find_running_cores(
         if running is None or not pod.serving:
             continue
         is_same_size = max_devices is None or running.devices == max_devices
-        if pod.spec_revision == demand.spec_revision and running.seconds == stage.seconds and is_same_size:
+        is_planned = pod.spec_revision == demand.spec_revision and running.seconds == stage.seconds
+        # Other cores would need a new pod.
+        is_updated_in_place = pod.pod_revision == demand.updated_pod_revision
+        if is_same_size and (is_planned or is_updated_in_place):
             return running.cores
     return None
 

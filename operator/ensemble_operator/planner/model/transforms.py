@@ -49,6 +49,8 @@ class TransformStage:
     """The key and the digest of each file that the manifest does not pin."""
     budget_bytes: int = 0
     """The memory that the items in all workers share, if they are admitted by their memory."""
+    idle_worker_bytes: int = 0
+    """The part of `worker_bytes` that a worker needs with its smallest batch."""
 
     def compute_memory(self, workers: int) -> int:
         """Return the bytes that so many workers need, with their items."""

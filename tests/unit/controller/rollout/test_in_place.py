@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.status import COMMAND_ANNOTATION, EnsembleStatus
 from ensemble_operator.controller import reconciler
 from ensemble_operator.controller.kube.cache import ObjectCache
@@ -24,8 +25,12 @@ from ensemble_operator.controller.kube.resources import (
 )
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.transform_profiling import make_transform_pod_name
+from ensemble_operator.manifests.transforms import get_transform_key
 from ensemble_runtime.config.analysis import AnalysisSums, Share
 from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState
 from support.memory_cluster import Body, Cluster, InProcessScheduler
@@ -114,7 +119,8 @@ class Bed(Cluster):
 
     def restart_operator(self) -> None:
         settings = Settings(runtime_image_onnx="onnx", runtime_image_full="full")
-        self.operator = reconciler.Reconciler(settings, self, ObjectCache(), InProcessScheduler(), Metrics(), SOURCES)
+        self.planner = InProcessScheduler()
+        self.operator = reconciler.Reconciler(settings, self, ObjectCache(), self.planner, Metrics(), SOURCES)
 
     def report(self, update: Update) -> PodReport:
         if not self.is_reachable:
@@ -557,3 +563,124 @@ def test_restarts_and_lost_pods_in_any_phase_end_consistent(seed):
     bed.first_pods = bed.pod_uids()
     bed.assert_in_place(NEW if passes else OLD)
     assert bed.rollout["phase"] == ("Complete" if passes else "RolledBack")
+
+
+def make_transforms(digest: str | None, **file: object) -> list[Body]:
+    code = {"uri": f"https://m/{digest}.py", **({"sha256": digest} if digest else {}), **file}
+    return [{"type": "Python", "options": {"className": "Scale"}, "files": {"code": code}, "allowCode": True}]
+
+
+class TransformBed(Bed):
+    """Its ensemble has a profiled transform with the file OLD."""
+
+    def __init__(self, worker_mib: int = 30, file: Body | None = None, **spec: object) -> None:
+        super().__init__(transforms=make_transforms(OLD, **file or {}), **spec)
+        self.add_transform_profile(0.001, worker_mib)
+        self.first_pods = self.pod_uids()
+
+    def restart_operator(self) -> None:
+        super().restart_operator()
+        self.planner.scheduler = Scheduler(600 * 2**20, {}, policy=TenantPolicy(("*",)))
+
+    def add_transform_profile(self, seconds: float, memory_mib: int = 30) -> None:
+        digest = get_transform_key(EnsembleSpec.model_validate(self.ensemble["spec"]))[0]
+        body = make_profile(digest, type_="cpu-1")
+        body["metadata"] |= {"name": digest[:20], "uid": digest}
+        points = [{"batchSize": 1, "seconds": seconds, "memoryMib": memory_mib}]
+        body["spec"] |= {"transform": {"rowsPerItem": 2}, "points": points}
+        self.store(body)
+        self.settle()
+
+    def retrain(self, digest: str, **file: object) -> None:
+        self.edit(digest, transforms=make_transforms(digest, **file))
+        self.settle()
+
+    def assert_serves(self, digest: str) -> None:
+        self.assert_in_place(digest)
+        for update in self.updates():
+            fitted = update.current.fitted
+            assert (fitted.files["transforms[0].files.code"].sha256 if fitted else OLD) == digest
+        assert self.condition("UpToDate")[0] == "True"
+
+
+@pytest.mark.parametrize("options", [{}, {"cpu": True, "rollout": {"inPlace": True}}, {"file": {"secretName": "s"}}])
+def test_transform_files_change_with_the_members_in_the_same_pods(options):
+    bed = TransformBed(**options)
+    file = options.get("file", {})
+    for digest in (NEW, THIRD):
+        bed.store(make_profile(digest, type_="cpu-1"))  # a free core would profile it first
+        bed.retrain(digest, **file)
+        bed.assert_serves(digest)
+    assert ("Pod", make_transform_pod_name(EnsembleSpec.model_validate(bed.ensemble["spec"]))) in bed.objects
+
+    bed.edit(member={"weight": 2.0})  # the estimate must outlive further edits
+    bed.settle()
+    bed.assert_serves(THIRD)
+    bed.add_transform_profile(0.1)  # a new pod would get more cores for it
+    bed.restart_operator()
+    bed.settle()
+    bed.assert_serves(THIRD)
+    bed.retrain(OLD, **file)
+    bed.assert_serves(OLD)
+
+
+def test_new_transform_file_is_analyzed_unless_it_has_served():
+    bed = TransformBed(rollout=ANALYSIS)
+    bed.rows, bed.agreement = 2000, 0.1
+    bed.edit(transforms=make_transforms(THIRD))
+    bed.settle()
+    assert bed.rollout["phase"] == "RolledBack" and bed.updates()[0].current.fitted is None
+
+    bed.agreement = 1.0
+    bed.retrain(NEW)
+    bed.assert_serves(NEW)
+    bed.rows = 0
+    bed.retrain(OLD)
+    bed.assert_serves(OLD)
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        ({"transforms": make_transforms(NEW, trainedWith=["pandas==9.0"])}, "the environment (spec.transforms[0]"),
+        ({"placement": {"image": "other"}}, "the environment (spec.placement.image)"),
+        ({"outputs": [ensemble()["spec"]["outputs"][0] | {"maxLength": 7}]}, "the signature (spec.outputs[0]"),
+        ({"transforms": make_transforms(None)}, "needs a `sha256`"),
+        ({"transforms": make_transforms(NEW, uri="pvc://other/code.py")}, "claim other"),
+    ],
+)
+def test_status_names_why_new_transforms_need_new_pods(change, cause):
+    bed = TransformBed(rollout=ANALYSIS)
+    bed.edit(NEW, **change)
+    bed.settle()
+    assert bed.rollout["phase"] == "AwaitingPromotion" and cause in bed.rollout["message"]
+
+
+def test_second_set_of_workers_must_fit_into_the_pod():
+    bed = TransformBed(worker_mib=3000, rollout=ANALYSIS)
+    bed.retrain(NEW)
+    assert bed.rollout["phase"] == "AwaitingPromotion" and "the transforms needs" in bed.rollout["message"]
+
+
+def test_pod_of_an_earlier_release_gets_new_members_but_no_transform_files():
+    bed = TransformBed(rollout=ANALYSIS)
+    for pod in copy.deepcopy(bed.pods()):
+        del pod["metadata"]["annotations"][labels.FITTED]
+        bed.store(pod)
+    bed.restart_operator()
+    bed.rows = 2000
+    bed.edit(NEW)
+    bed.settle()
+    bed.assert_in_place(NEW)
+
+    bed.retrain(THIRD)
+    assert bed.rollout["phase"] == "AwaitingPromotion" and "earlier runtime" in bed.rollout["message"]
+    assert [(update.current.fitted, update.candidate) for update in bed.updates()] == [(None, None)]
+
+
+def test_own_image_that_rejects_the_update_is_not_promoted():
+    bed = TransformBed(rollout=ANALYSIS)
+    bed.report = lambda update: PodReport(UpdateState(current=update.current.id, phase=UpdatePhase.FAILED))
+    bed.retrain(NEW)
+    assert bed.rollout["phase"] == "AwaitingPromotion" and "earlier runtime" in bed.rollout["message"]
+    assert bed.served == {OLD}

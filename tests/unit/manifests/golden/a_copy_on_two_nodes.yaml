@@ -192,6 +192,7 @@ metadata:
     ensembles.dev/update: '{"current":{"id":"be9327c763","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"quorum":{"minMembers":3,"deadlineMs":50.0},"timeoutMs":30000.0}}'
     ensembles.dev/version: be9327c763
     ensembles.dev/candidate: ''
+    ensembles.dev/fitted: 7c4cb9f29a6044e4
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -405,6 +406,7 @@ metadata:
     ensembles.dev/update: '{"current":{"id":"be9327c763","members":{"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: be9327c763
     ensembles.dev/candidate: ''
+    ensembles.dev/fitted: 7c4cb9f29a6044e4
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false

@@ -96,6 +96,7 @@ metadata:
     ensembles.dev/update: '{"current":{"id":"270181f01f","members":{"one":{"weight":1.0,"shadow":false,"uri":"s3://bucket/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"file:///mnt/claims/shared/models/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 270181f01f
     ensembles.dev/candidate: ''
+    ensembles.dev/fitted: 7c4cb9f29a6044e4
     ensembles.dev/download-secrets: one=store
     ensembles.dev/movable: 'true'
 spec:

@@ -124,6 +124,7 @@ metadata:
     ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''
+    ensembles.dev/fitted: 7c4cb9f29a6044e4
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -328,6 +329,7 @@ metadata:
     ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''
+    ensembles.dev/fitted: 7c4cb9f29a6044e4
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
