@@ -244,13 +244,16 @@ class ReplicaScaler:
         assert state.scale is not None and state.shapes is not None
         sizes, scale, shapes = state.sizes, state.scale, state.shapes
         # The Service balances evenly, so the slowest replica limits all. It may be on slower devices than predicted.
-        actual = [_get_goodput(demand.spec, plans[i]) for i in plans if shapes.get(i) == (scale.devices, False)]
+        shape = Shape(scale.devices, is_idle=False)
+        actual = [_get_goodput(demand.spec, plans[i]) for i in plans if shapes.get(i) == shape]
         ratio = max(_MIN_GOODPUT_RATIO, min(actual) / sizes.goodput[scale.devices]) if actual and not scale.idle else 1
         obtainable = {}
         if request is not None and free is not None and not (request.rank.preempts or demand.spec.devices.sharing):
             spare = min(self._count_spare(request, free, gpus=bool(sizes.gpu_members)), settings.max_devices)
             existing = Counter(shapes.get(index) for index in plans)
-            obtainable = {devices: existing[devices, False] + spare // devices for devices in sizes.goodput}
+            obtainable = {
+                devices: existing[Shape(devices, is_idle=False)] + spare // devices for devices in sizes.goodput
+            }
         goodput = {devices: ratio * rate for devices, rate in sizes.goodput.items()}
         return ScalingOptions(
             scale, goodput, obtainable, sizes.idle_devices, sizes.idle_rate, state.is_settled, sizes.is_complete
