@@ -80,6 +80,7 @@ def provide_training_environment(versions: TrainingVersions) -> Environment:
         sys.prefix,
         _list_search_path(),
         read_project_files(),
+        *(hashlib.sha256(path.read_bytes()).hexdigest() for path in versions.wheels.values()),
     ]
     key = hashlib.sha256(json.dumps(identity, sort_keys=True).encode()).hexdigest()[:16]
     folder = get_default_root().absolute().with_name("training-environments") / key
@@ -108,6 +109,7 @@ def _build_environment(folder: Path, versions: TrainingVersions) -> dict[str, st
     shares_packages = python == installed[PYTHON]
     inherited = installed if shares_packages else {}
     missing = [pin for pin in pins if not _is_installed(pin, inherited)]
+    missing += map(str, versions.wheels.values())
 
     note(f"installing for Python {python} into {folder}: {', '.join(missing) or 'nothing'}")
     _run_uv("venv", "--no-project", "--python", sys.executable if shares_packages else python, str(folder))
@@ -149,6 +151,8 @@ def _resolve_packages(versions: TrainingVersions, python: str) -> list[str]:
     if sys.platform == "linux":
         requirements = list(map(substitute_cpu_build, requirements))
     requirements += versions.format_pins(versions.required)
+    # uv then takes the file also where another package requires its name.
+    requirements += [f"{name} @ {path.as_uri()}" for name, path in versions.wheels.items()]
 
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch, "requirements.in")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.versions.pins import (
@@ -41,6 +42,8 @@ class TrainedModel:
     pins: Pins
     may_run_code: bool = False
     """Whether the user trusts it. A package can run code just as a pickle can."""
+    wheels: Mapping[str, Path] = field(default_factory=dict)
+    """The packages of its folder that are on no index, by name."""
 
 
 @dataclass
@@ -52,6 +55,7 @@ class TrainingVersions:
     """These give way if the runtime or a required version needs another one."""
     untrusted: set[str] = field(default_factory=set)
     """The pins that are not installed, because their models have no opt-in for code."""
+    wheels: dict[str, Path] = field(default_factory=dict)
 
     def list_limits(self) -> list[str]:
         """Return the upper bounds that the required libraries need."""
@@ -93,6 +97,7 @@ def merge_versions(models: Iterable[TrainedModel], origin: str = "--training-env
     versions = TrainingVersions()
     owners: dict[str, str] = {}
     for model in models:
+        versions.wheels.update(model.wheels)
         required = select_required(model.pins)
         for pin in model.pins:
             name, version = split_pin(pin)

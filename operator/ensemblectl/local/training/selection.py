@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -15,6 +16,7 @@ from ensemblectl.host.client import set_default_python
 from ensemblectl.local.models import fetch_models
 from ensemblectl.local.training.environment import Environment, provide_training_environment
 from ensemblectl.local.training.requirements import TrainedModel, merge_versions
+from ensemblectl.local.training.wheels import find_wheels
 from ensemblectl.messages import format_names, note, warn
 
 STACKING_MODEL = "combination.model"
@@ -34,7 +36,7 @@ def use_training_environment(models: Sequence[TrainedModel]) -> None:
     if versions.untrusted:
         note(f"--training-env: ignoring {format_names(sorted(versions.untrusted))}, which need the opt-in for pickles")
     wanted = versions.preferred | versions.required
-    if wanted.items() <= read_installed_versions().items():
+    if wanted.items() <= read_installed_versions().items() and not versions.wheels:
         note("--training-env: the models record no other versions than the installed ones")
         return
 
@@ -64,7 +66,8 @@ def list_trained_models(spec: EnsembleSpec, *, fetch: bool = True) -> list[Train
     for index, transform in enumerate(spec.transforms or ()):
         sources |= {f"transforms[{index}].files.{role}": source for role, source in transform.sources.items()}
     models = [read_trained_model(name, source, fetch=fetch) for name, source in sources.items()]
-    return [model for model in models if model.pins]
+    wheels = find_wheels(spec)
+    return [replace(model, wheels=wheels) for model in models if model.pins]
 
 
 def read_trained_model(name: str, source: ModelSource, *, fetch: bool) -> TrainedModel:
