@@ -11,5 +11,6 @@ never modifies the user's objects.
 4. `arguments`, `members` and `outputs` derive the tensors from those runs.
 5. `storing` writes each member in the first format that reproduces its plain outputs, and `pickling` the functions.
 6. `cases` and `samples` store the values between the steps, and `clock` marks those that will expire.
-7. `run` writes the manifest, has `verify` serve it from a new process, and only then replaces the folder's content.
+7. `run` writes the manifest, and has `verify` serve it from a new process.
+8. `dependencies` completes the pins, and `settings` merges the user's own. Only then is the folder's content replaced.
 """

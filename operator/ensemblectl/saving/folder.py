@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ensemblectl.local.training.wheels import PACKAGES
-from ensemblectl.saving.dependencies.wheels import is_saved_wheel
+from ensemblectl.saving.distributions.wheels import is_saved_wheel
 from ensemblectl.saving.errors import SaveError
 
 MEMBERS = "members"

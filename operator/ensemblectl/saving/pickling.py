@@ -216,8 +216,12 @@ def pickle_objects(
         if len(findings.functions) == known:
             break
     pickled = _dump(content, findings, names_by_id, has_code=True)
-    sizes = _measure_captured(objects, findings, names_by_id) if len(pickled.content) >= LARGE_BYTES and members else ()
-    return replace(pickled, large_objects={name: size for name, size in sizes if size and size >= LARGE_BYTES})
+    large_objects = {}
+    if members and len(pickled.content) >= LARGE_BYTES:
+        for name, size in _measure_captured(objects, findings, names_by_id):
+            if size is not None and size >= LARGE_BYTES:
+                large_objects[name] = size
+    return replace(pickled, large_objects=large_objects)
 
 
 def pickle_estimator(estimator: Any) -> Pickled:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import linecache
+import os
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
@@ -14,10 +15,11 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
 from ensemble_runtime.versions.pins import PYTHON, Pins, make_pins
-from ensemblectl.saving.dependencies.installed import limit_pins, read_installation
+from ensemblectl.saving.distributions.installed import limit_pins, read_installation
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
 _PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
+_STDLIB = sysconfig.get_path("stdlib")
 
 
 def is_user_module(module: object) -> bool:
@@ -33,8 +35,10 @@ def is_user_module(module: object) -> bool:
 def _is_user_location(name: str, location: object) -> bool:
     if name.partition(".")[0] in _OWN_PACKAGES or not isinstance(location, str):
         return False
+    if f"{os.sep}site-packages{os.sep}" in location:  # each pickle asks this of thousands of modules
+        return False
     path = Path(location)
-    is_installed = not _PACKAGE_FOLDERS.isdisjoint(path.parts) or path.is_relative_to(sysconfig.get_path("stdlib"))
+    is_installed = not _PACKAGE_FOLDERS.isdisjoint(path.parts) or path.is_relative_to(_STDLIB)
     return not is_installed and path.suffix in (".py", "") and path.exists() and not _has_installer_record(path)
 
 

@@ -6,8 +6,10 @@ import functools
 import linecache
 import logging
 import sys
+import threading
 import zipfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -29,6 +31,7 @@ MODULES_KEY = "modules"
 """The entry of the pickled objects that holds the user's modules which functions import when they run."""
 
 _HEADER, _LAYOUT, _OBJECTS = "header.json", "layout.json", "objects.pkl"
+_modules_lock = threading.RLock()
 
 
 class Header(BaseModel):
@@ -103,8 +106,19 @@ def read_archive(
     apply_settings(header.settings, _list_used_modules(header))
     module_globals = [vars(module) for module in objects[MODULES_KEY].values()]
     limit_estimator_threads([objects, module_globals], threads)
-    sys.modules.update(objects[MODULES_KEY])
-    return (root / _LAYOUT).read_bytes(), objects
+    with use_own_modules(objects):
+        return (root / _LAYOUT).read_bytes(), objects
+
+
+@contextmanager
+def use_own_modules(objects: Mapping[str, Any]) -> Iterator[None]:
+    """Make an archive's modules importable. Another member or version in this process may have some of their names."""
+    if not objects[MODULES_KEY]:
+        yield
+        return
+    with _modules_lock:
+        sys.modules.update(objects[MODULES_KEY])
+        yield
 
 
 def _list_used_modules(header: Header) -> set[str]:

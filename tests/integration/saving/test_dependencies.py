@@ -5,21 +5,26 @@ from __future__ import annotations
 import importlib
 import json
 import platform
+import shutil
 import subprocess
 import sys
 import zipfile
 
 import numpy as np
 import pytest
+from sklearn.linear_model import LinearRegression
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.versions.pins import to_versions
+from ensemblectl.local.training.environment import provide_training_environment
+from ensemblectl.local.training.requirements import merge_versions
+from ensemblectl.local.training.selection import list_trained_models
 from ensemblectl.local.training.wheels import find_wheels
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.saving import remedies
 from ensemblectl.saving.check import ServerCheck
-from ensemblectl.saving.dependencies import wheels
+from ensemblectl.saving.distributions import wheels
 from support.saving import read_spec
 
 FROM_WHEEL = {"url": "file:///wheels/gone.whl", "archive_info": {}}
@@ -77,9 +82,12 @@ def install(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
-def save(tmp_path, module, *, verify=False, in_member=False):
+def save(tmp_path, module, *, verify=False, in_member=False, is_estimator=False):
     scale = importlib.import_module(module).scale
-    member = (np.negative, lambda record: record["x"][None] * scale())
+    member = (
+        LinearRegression().fit(np.eye(2), [0, 1]) if is_estimator else np.negative,
+        lambda record: record["x"][None] * scale(),
+    )
     if in_member:
         member = (lambda rows: rows * scale(), lambda record: record["x"][None])
     data = [{"x": np.array([1.5, 2.0])}, {"x": np.array([0.5, 3.0])}]
@@ -173,6 +181,25 @@ def test_saving_again_replaces_only_its_own_wheels(tmp_path, install):
     save(tmp_path, "acme_old")
     (tmp_path / "saved" / "packages" / "mine-1-py3-none-any.whl").write_text("mine")
     assert list(list_wheels(save(tmp_path, "acme_new"))) == ["acme-new", "mine"]
+
+
+def test_wheels_need_the_opt_in_of_some_file(tmp_path, install):
+    install("acme_local", origin=FROM_WHEEL)
+    report = save(tmp_path, "acme_local", is_estimator=True)
+    report.manifest.write_text(report.manifest.read_text().replace("allowPickle: true", "allowPickle: false"))
+    spec = read_manifest(report.manifest).ensemble.spec
+    assert list(find_wheels(spec)) == ["acme-local"]
+    assert not find_wheels(spec.model_copy(update={"transforms": None}))
+
+
+@pytest.mark.hub
+def test_training_environment_has_the_stored_wheels(tmp_path, install, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    install("acme_local", origin=FROM_WHEEL)
+    spec = read_manifest(save(tmp_path, "acme_local").manifest).ensemble.spec
+    shutil.rmtree(tmp_path / "site-packages")
+    environment = provide_training_environment(merge_versions(list_trained_models(spec)))
+    subprocess.run([environment.python, "-c", "import acme_local"], check=True)
 
 
 def test_oversized_local_package_is_rejected(tmp_path, install, monkeypatch):

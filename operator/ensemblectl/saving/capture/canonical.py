@@ -115,5 +115,8 @@ def _remove_locations(arguments: tuple[Any, ...]) -> None:
 def _remove_class_id(reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     """Without an identifier, each pickle gets its own class, so a new version cannot change that of an old one."""
     constructor, arguments, *state = reduced
-    kept = [None if isinstance(value, str) and _CLASS_ID.fullmatch(value) else value for value in arguments]
+    kept = []
+    for value in arguments:
+        is_class_id = isinstance(value, str) and _CLASS_ID.fullmatch(value)
+        kept.append(None if is_class_id else value)
     return (constructor, tuple(kept), *state)

@@ -49,7 +49,9 @@ class Captures:
 
         texts = {str(value) for value in (*constants, *variables.values()) if isinstance(value, str | Path)}
         # These reveal the files that a cache or a compiled library hides from `record_opened_files`.
-        self.paths.update(text for text in texts if len(text) < _MAX_PATH_CHARACTERS and Path(text).suffix)
+        for text in texts:
+            if len(text) < _MAX_PATH_CHARACTERS and Path(text).suffix:
+                self.paths.add(text)
         if not list_names(function).isdisjoint({"environ", "getenv"}):
             self._variables |= texts.intersection(os.environ) - {"_"}
 

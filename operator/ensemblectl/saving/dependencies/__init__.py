@@ -2,7 +2,4 @@
 
 A pickle names only some of them, and libraries import many others just because they are installed. So `search` runs the
 stored requests in a `trial` process that cannot import what an image would lack, and adds packages until they pass.
-
-A package from an index becomes a pin. Any other becomes one of the `wheels` in the folder, and never a pin, because on
-an index its name may belong to someone else. `installed` knows which is which.
 """

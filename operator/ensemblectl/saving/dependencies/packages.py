@@ -12,10 +12,10 @@ from ensemblectl.local.training.wheels import PACKAGES
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names
 from ensemblectl.saving.capture.findings import Captures
-from ensemblectl.saving.dependencies.installed import Installation, limit_pins, list_image_packages, read_installation
 from ensemblectl.saving.dependencies.search import PackageSearch
 from ensemblectl.saving.dependencies.trial import Outcome, TrialRequest, run_trial
-from ensemblectl.saving.dependencies.wheels import write_wheel
+from ensemblectl.saving.distributions.installed import Installation, limit_pins, list_image_packages, read_installation
+from ensemblectl.saving.distributions.wheels import write_wheel
 from ensemblectl.saving.folder import MANIFEST, SAMPLES
 
 _CAUSE_CHARACTERS = 200
@@ -53,7 +53,7 @@ def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, r
     required = installation.add_requirements(foreign) & imported
     added = (*installation.pin(needed - named), *installation.pin(required - named))
     for source in _list_code_sources(spec):
-        source["trainedWith"] = list(limit_pins((*source["trainedWith"], *added)))
+        source["trainedWith"] = list(limit_pins((*source.get("trainedWith", ()), *added)))
     return warnings + _write_wheels(installation, needed, draft / PACKAGES)
 
 
@@ -80,11 +80,11 @@ def _search(draft: Path, installation: Installation, named: set[str], present: s
 
 
 def _list_code_sources(spec: dict[str, Any]) -> list[dict[str, Any]]:
-    """All steps share one environment, so the members' entries change only if there are no functions."""
+    """All steps share one environment, so the members' entries change only without functions."""
     if "transforms" in spec:
         return [spec["transforms"][0]["files"][FUNCTIONS_ROLE]]
     sources = [member["model"] for member in spec["members"]]
-    return [source for source in sources if source.get("allowPickle") and "trainedWith" in source]
+    return [source for source in sources if source.get("allowPickle")]
 
 
 def _write_wheels(installation: Installation, needed: set[str], folder: Path) -> list[str]:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ensemble_runtime.versions.pins import normalize_name
-from ensemblectl.saving.dependencies.installed import Installation
 from ensemblectl.saving.dependencies.trial import Outcome
+from ensemblectl.saving.distributions.installed import Installation
 
 _MAX_TRIALS = 16
 """The packages that are still undecided after these count as needed."""

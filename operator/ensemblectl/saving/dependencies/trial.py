@@ -35,7 +35,7 @@ _MAX_SECONDS = 1800
 
 
 class TrialRequest(BaseModel):
-    """What to run, and without what."""
+    """The steps to run, and the packages to hide."""
 
     ensemble: ChainRequest
     samples: Path
@@ -45,7 +45,7 @@ class TrialRequest(BaseModel):
 
 
 class Outcome(BaseModel):
-    """What a trial has observed."""
+    """The observations of one trial."""
 
     failures: dict[str, str] = {}
     """The cause, for each step that has failed or differs from the samples."""

@@ -30,8 +30,10 @@ class Edit:
         """Return the field of the spec that this edit lies within, if a pattern such as `members.*.weight` has it."""
         for pattern in patterns:
             steps = ["spec", *pattern.split(".")]
+            if len(steps) > len(self.path):
+                continue
             pairs = zip(steps, self.path, strict=False)
-            if len(steps) <= len(self.path) and all(step == "*" or key in step.split("|") for step, key in pairs):
+            if all(step == "*" or key in step.split("|") for step, key in pairs):
                 return self.path[: len(steps)]
         return ()
 

@@ -64,7 +64,7 @@ def _apply_edits(tree: Tree, history: History) -> dict[FieldPath, Verdict]:
         verdict, field = history.judge(edit)
         if verdict is Verdict.KEEP:
             apply_edit(tree, edit, history.old)
-            for removal in history.drop_fitted_fields(edit):
+            for removal in history.list_fitted_removals(edit):
                 apply_edit(tree, removal, history.old)
                 dropped[removal.path] = Verdict.FITTED
         elif verdict is not Verdict.IGNORE:

@@ -42,7 +42,7 @@ _REQUIRED = ("members|inputs|outputs|transforms|combination|verification", "memb
 
 
 class Verdict(Enum):
-    """What becomes of an edit. The value ends the warning."""
+    """The decision on an edit. The value ends the warning."""
 
     KEEP = "keep"
     IGNORE = "ignore"
@@ -58,7 +58,7 @@ class History:
     """Three versions of a manifest."""
 
     base: Tree | None
-    """What the earlier `save` generated. Release 0.6.0 did not record it."""
+    """The output of the earlier `save`. Release 0.6.0 did not record it."""
     old: Tree
     new: Tree
 
@@ -90,12 +90,14 @@ class History:
             return self._judge_limit(edit), edit.path
         return Verdict.IGNORE if self._is_old_default(edit) else Verdict.KEEP, edit.path
 
-    def drop_fitted_fields(self, edit: Edit) -> list[Edit]:
+    def list_fitted_removals(self, edit: Edit) -> list[Edit]:
         """Return the removals within an output that the user has added, such as that of a label's threshold."""
         if not isinstance(edit.value, dict) or edit.match("outputs.*") != edit.path:
             return []
+        if self._is_still_fitted(edit.path):
+            return []
         removals = [Edit((*edit.path, key), None) for key in edit.value]
-        return [removal for removal in removals if removal.match(*_FITTED) and not self._is_still_fitted(removal.path)]
+        return [removal for removal in removals if removal.match(*_FITTED)]
 
     def _has_lost_its_item(self, edit: Edit) -> bool:
         for length in range(1, len(edit.path)):

@@ -17,7 +17,7 @@ from packaging.requirements import Requirement
 from packaging.tags import sys_tags
 
 from ensemble_runtime.versions.pins import normalize_name
-from ensemblectl.saving.dependencies.installed import Package
+from ensemblectl.saving.distributions.installed import Package
 from ensemblectl.saving.errors import SaveError
 
 MAX_BYTES = 2**31
@@ -94,14 +94,15 @@ def _list_installed_files(package: Package) -> dict[str, Path]:
 
 
 def _list_source_files(package: Package) -> dict[str, Path]:
-    files = {}
+    files: dict[str, Path] = {}
     for spec in filter(None, map(find_spec, package.modules)):
         for folder in map(Path, spec.submodule_search_locations or ()):
             files |= {f"{spec.name}/{path.relative_to(folder).as_posix()}": path for path in folder.rglob("*")}
         if spec.origin and not spec.submodule_search_locations:
             files[Path(spec.origin).name] = Path(spec.origin)
     # Hidden files, such as `.env`, are not part of the package.
-    return {name: path for name, path in files.items() if path.is_file() and not re.search(r"/(\.|__pycache__)", name)}
+    visible = [name for name in files if not re.search(r"/(\.|__pycache__)", name)]
+    return {name: files[name] for name in visible if files[name].is_file()}
 
 
 def _list_tags(package: Package, files: Mapping[str, Path]) -> list[str]:

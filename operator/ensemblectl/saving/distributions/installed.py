@@ -103,7 +103,9 @@ class Package:
         """Return whether it has installed the file of this very module, and not just its namespace."""
         path = re.escape(module.replace(".", "/"))
         record = self.distribution.read_text("RECORD")
-        return record is None or re.search(rf"^{path}(/__init__)?\.", record, re.MULTILINE) is not None
+        if record is None or self.project is not None:  # its files are not listed
+            return True
+        return re.search(rf"^{path}(/__init__)?\.", record, re.MULTILINE) is not None
 
 
 class Installation:
@@ -122,7 +124,7 @@ class Installation:
         for module in modules:
             providers = self._providers.get(module.partition(".")[0], [])
             if len(providers) > 1:  # a namespace, such as `google`
-                providers = [package for package in providers if package.project or package.has_module(module)]
+                providers = [package for package in providers if package.has_module(module)]
             names.update(package.name for package in providers)
         return names
 
