@@ -57,7 +57,8 @@ class Items:
         for leaf in self._layout.leaves:
             series[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
         frame = pandas.DataFrame({name: series[name] for name in self._layout.names})
-        if self._layout.leaves:  # copies would share the arrays in their cells
+        has_containers = self._layout.leaves or any(column.value_type for column in self._layout.columns)
+        if has_containers:  # copies would share the objects in their cells
             return frame
         self._frame = frame
         return frame.copy()

@@ -60,7 +60,11 @@ def decode_leaf(leaf: Leaf, tensors: Tensors) -> Any:
     return values.tolist() if leaf.form is Form.LIST else values
 
 
+def has_names(result: Any) -> bool:
+    """Return whether the result of a combine function consists of named ones."""
+    return isinstance(result, Mapping) or find_form(result) is Form.FRAME
+
+
 def name_results(result: Any) -> dict[str, Any]:
     """Return the named results of a combine function. Those of a DataFrame are its columns."""
-    is_named = isinstance(result, Mapping) or find_form(result) is Form.FRAME
-    return {str(name): values for name, values in result.items()} if is_named else {DEFAULT_RESULT: result}
+    return {str(name): values for name, values in result.items()} if has_names(result) else {DEFAULT_RESULT: result}

@@ -35,6 +35,8 @@ class Selection:
     """Selects the typed text columns whose accents are not composed."""
     paths: Sequence[str] = ()
     """The columns that hold the paths of an input's files. They are typed and exact text."""
+    is_json: TextColumns = no_text_columns
+    """Selects the columns whose values become JSON texts. The cells of a CSV file are such texts already."""
 
 
 @dataclass(frozen=True)

@@ -65,6 +65,15 @@ def takes_files(tensor: TableInput) -> bool:
     return bool(getattr(tensor, "media_types", None))
 
 
+def list_json_columns(inputs: Sequence[TableInput]) -> list[str]:
+    """Return the columns that hold JSON values. Only the input of a transform has some."""
+    names: list[str] = []
+    for tensor in inputs:
+        if getattr(tensor, "is_json", False):
+            names += tensor.columns or (tensor.name,)
+    return names
+
+
 def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -> TextColumns:
     """Select the columns that feed text inputs: all of them if every input is text, otherwise by name.
 

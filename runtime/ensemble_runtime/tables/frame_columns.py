@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.config.base import optional
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.column_values import NULL_TEXT, Array
+from ensemble_runtime.tables.value_types import Null, ValueType
 
 NUMBERS_SUFFIX = "numbers"
 """Ends the name of each tensor of `save` that holds its columns as FP64. The others spell them as text."""
@@ -32,7 +34,7 @@ class FrameColumn(BaseModel):
     """Its place along the last axis of its tensor."""
     dtype: str = ""
     """Its dtype in the user's DataFrame. If that is unknown, it gets the dtype that `pandas.read_csv` would choose."""
-    null: Literal["None", "NaN", "NA", "NaT"] = "NaN"
+    null: Null = "NaN"
     is_pandas_timestamp: bool = False
     categories: tuple[bool | int | float | str | None, ...] | None = None
     """For the dtype `category`; None if pandas derives them from the values."""
@@ -41,6 +43,8 @@ class FrameColumn(BaseModel):
     """Whether another value becomes a further category. Otherwise it is null."""
     example: str = Field(default="", exclude=True)
     """Without `dtype`, a value that shows the time zone of missing timestamps."""
+    value_type: ValueType | None = optional("For a Text column whose texts and `categories` are JSON: their types.")
+    arrow_schema: str | None = optional("For an Arrow dtype that pandas cannot parse: a schema with it, in base64.")
 
     @property
     def null_element(self) -> bytes:
@@ -62,7 +66,7 @@ class FrameColumn(BaseModel):
 class Column(FrameColumn):
     """A column of a record or of a function's result, whose tensors are in a mapping.
 
-    `save` stores it as JSON, and the runtime of 0.6.0 rejects any further field there.
+    `save` stores it as JSON, and the runtime of 0.6.0 rejects any further field there that is not omitted.
     """
 
     type: ColumnType

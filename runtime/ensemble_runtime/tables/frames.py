@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import math
 import re
+from base64 import b64decode
 from collections.abc import Callable, Sequence
-from datetime import date, datetime
-from functools import cache
+from datetime import date
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -29,6 +30,8 @@ from ensemble_runtime.tables.frame_columns import (
     flatten_inputs,
     group_by_tensor,
 )
+from ensemble_runtime.tables.json_values import dump_json
+from ensemble_runtime.tables.value_types import load_value, parse_timestamp, resolve_null
 
 _PARSERS: dict[ColumnType | None, Callable[[str], Any]] = {
     ColumnType.FLOAT: float,
@@ -58,6 +61,8 @@ def encode_frame(columns: Sequence[Column], frame: Any) -> dict[str, Array]:
         spelled = []
         for column in own:
             values = frame[column.name].to_numpy(object)
+            if column.value_type is not None:
+                values = np.array([dump_json(value, allow_nan=True) for value in frame[column.name].tolist()], object)
             spelled.append(convert_column(str(column.name), values, column.type, "BYTES"))
         tensors[tensor] = np.stack(spelled, axis=1)
     return tensors
@@ -104,11 +109,7 @@ def _convert_number(column: FrameColumn, number: float) -> float:
 
 def get_null(column: FrameColumn) -> Any:
     """Return the object that stands for a missing value."""
-    if column.null in ("None", "NaN"):
-        return None if column.null == "None" else math.nan
-    import pandas
-
-    return getattr(pandas, column.null)
+    return resolve_null(column.null)
 
 
 def find_time_zone(column: FrameColumn) -> str | None:
@@ -117,30 +118,21 @@ def find_time_zone(column: FrameColumn) -> str | None:
     return None if match is None else match["zone"] or match["arrow_zone"]
 
 
+def has_pandas_values(column: FrameColumn) -> bool:
+    """Return whether decoding a column needs pandas, even without a DataFrame."""
+    is_nested = column.value_type is not None and column.value_type.needs_pandas
+    return is_nested or column.is_pandas_timestamp or find_time_zone(column) is not None
+
+
 def _get_parser(column: FrameColumn) -> Callable[[Any], Any]:
+    if column.value_type is not None:
+        return partial(load_value, str(column.name), column.value_type)
     # Without a recorded dtype, dates stay strings, which `_to_datetimes` parses together.
     if column.dtype and column.type is ColumnType.DATE:
         return date.fromisoformat
     if column.dtype and column.type is ColumnType.TIMESTAMP:
-        return _get_timestamp_parser(column)
+        return partial(parse_timestamp, zone=find_time_zone(column), is_pandas=column.is_pandas_timestamp)
     return _PARSERS.get(column.type, str)
-
-
-def _get_timestamp_parser(column: FrameColumn) -> Callable[[str], Any]:
-    zone = find_time_zone(column)
-    if zone is None and not column.is_pandas_timestamp:
-        return datetime.fromisoformat
-    import pandas
-
-    def parse(text: str) -> Any:
-        timestamp = pandas.Timestamp(text)
-        if zone is not None:
-            # A function that reads the hour expects that of the column's zone, whichever offset the client has sent.
-            is_naive = timestamp.tzinfo is None
-            timestamp = timestamp.tz_localize(zone) if is_naive else timestamp.tz_convert(zone)
-        return timestamp if column.is_pandas_timestamp else timestamp.to_pydatetime(warn=False)
-
-    return parse
 
 
 def to_pandas(column: FrameColumn, elements: Array) -> Any:
@@ -166,7 +158,40 @@ def _to_recorded_dtype(column: FrameColumn, elements: Array) -> Any:
     dtype = column.dtype
     if column.has_varying_dtype and _find_dtype_keys(column, elements).any():
         dtype = "object" if column.dtype == "bool" else "float64"
+    if column.arrow_schema is not None:
+        return _to_arrow_series(column, values)
+    if dtype == "object":  # pandas would take lists of one length for a further axis
+        return pandas.Series(np.fromiter(values, object, len(values)), dtype=object)
     return pandas.Series(values, dtype=dtype)
+
+
+def _to_arrow_series(column: FrameColumn, values: list[Any]) -> Any:
+    import pandas
+    import pyarrow
+
+    (field,) = pyarrow.ipc.read_schema(pyarrow.py_buffer(b64decode(column.arrow_schema or "")))
+    try:
+        array = pyarrow.array(values, field.type, from_pandas=True)
+        if has_lost_fractions(values, array.to_pylist()):
+            raise TypeError("a fraction")
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ValueError(f"{column.name}: expected values of the dtype {column.dtype}") from error
+    return pandas.Series(pandas.arrays.ArrowExtensionArray(array))
+
+
+def has_lost_fractions(given: Any, converted: Any) -> bool:
+    """Return whether a float in nested values has been truncated, which Arrow and Polars do without an error."""
+    if isinstance(given, dict) and isinstance(converted, dict):
+        return any(has_lost_fractions(given.get(key), value) for key, value in converted.items())
+    if isinstance(given, list | tuple) and isinstance(converted, list | tuple):
+        return any(map(has_lost_fractions, given, converted))
+    return isinstance(converted, int) and given != converted
+
+
+def list_categories(column: FrameColumn) -> Sequence[Any]:
+    """Return the recorded categories of a column as Python values."""
+    categories = column.categories or ()
+    return categories if column.value_type is None else list(map(_get_parser(column), categories))
 
 
 def _to_categorical(column: FrameColumn, values: list[Any]) -> Any:
@@ -174,7 +199,7 @@ def _to_categorical(column: FrameColumn, values: list[Any]) -> Any:
 
     if column.categories is None:
         return pandas.Categorical(values, ordered=column.is_ordered)
-    codes = {category: code for code, category in enumerate(column.categories)}
+    codes = {category: code for code, category in enumerate(list_categories(column))}
     if column.extends_categories:
         null = get_null(column)
         for value in values:
@@ -190,7 +215,7 @@ def _get_categorical_dtype(column: FrameColumn) -> Any:
     """Creating a dtype takes longer than filling its column, for the rows of a batch."""
     import pandas
 
-    return pandas.CategoricalDtype(list(column.categories or ()), ordered=column.is_ordered)
+    return pandas.CategoricalDtype(list(list_categories(column)), ordered=column.is_ordered)
 
 
 def _to_default_dtype(column: FrameColumn, elements: Array) -> Any:
@@ -268,7 +293,7 @@ def map_row_groups(
 def _find_dtype_keys(column: FrameColumn, elements: Array) -> Array:
     """Return a number for each row that is equal for equal dtypes, and 0 if the recorded dtype holds its value."""
     if column.extends_categories:
-        keys = dict.fromkeys((*(column.categories or ()), get_null(column)), 0)
+        keys = dict.fromkeys((*list_categories(column), get_null(column)), 0)
         return np.array([keys.setdefault(value, len(keys)) for value in decode_values(column, elements)])
     if column.type is ColumnType.TIMESTAMP:
         return _number_utc_offsets(column, elements)

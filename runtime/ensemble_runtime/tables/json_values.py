@@ -59,7 +59,7 @@ def _dump(value: Any, allow_nan: bool, levels: int) -> str:
         if math.isfinite(value):
             return repr(float(value))
         return _dump_plain(float(value)) if allow_nan else "null"
-    if not isinstance(value, list | tuple | Mapping):
+    if not isinstance(value, list | tuple | range | Mapping):
         return _dump(_simplify(value), allow_nan, levels)
 
     if not levels:

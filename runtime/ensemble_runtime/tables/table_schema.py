@@ -15,6 +15,7 @@ from ensemble_runtime.tables.columns import (
     exact_columns_for,
     find_columns,
     format_names,
+    list_json_columns,
     map_columns,
     select_columns,
     takes_files,
@@ -123,21 +124,29 @@ class TableSchema:
         def is_exact(name: str) -> bool:
             return name not in labels and (name in paths or self._is_exact(name))
 
-        return Selection(columns, ids, is_text, is_typed, self._match_literal_values(features), is_exact, paths)
+        json_columns = self._match_declared(features, list_json_columns(self._inputs)).values()
+        literal_values = self._match_literal_values(features)
+        return Selection(
+            columns, ids, is_text, is_typed, literal_values, is_exact, paths, set(json_columns).__contains__
+        )
 
     def _match_literal_values(self, features: Sequence[str]) -> dict[str, Sequence[str]]:
         """Return the inputs' `literalValues` under the names that the columns have in a file."""
         words: dict[str, Sequence[str]] = {}
         for tensor in self._inputs:
             words.update(tensor.literal_values or {})
-        if not words:
+        return {feature: words[name] for name, feature in self._match_declared(features, words).items()}
+
+    def _match_declared(self, features: Sequence[str], names: Collection[str]) -> dict[str, str]:
+        """Return the column of a file for each of these columns of the inputs."""
+        if not names:
             return {}
         declared = [name for tensor in self._inputs for name in tensor.columns or (tensor.name,)]
         if len(declared) == len(features):  # they are in the inputs' order, also if they are taken by position
             matches = dict(zip(declared, features, strict=True))
         else:
             matches = find_columns(declared, features)
-        return {matches[name]: words[name] for name in words if name in matches}
+        return {name: matches[name] for name in names if name in matches}
 
     def _resolve_features(
         self, reader: TableReader, names: Sequence[str], reserved: Collection[str], warn: Warn
