@@ -35,7 +35,7 @@ def list_breaking_changes(served: ItemSignature, desired: ItemSignature) -> Iter
 
 def _is_subset(old: ItemSpec, new: ItemSpec) -> bool:
     """Return whether the new input accepts every datatype, shape and file type that the old one does."""
-    if old.datatype is not new.datatype or len(old.shape) != len(new.shape):
+    if old.datatype is not new.datatype or old.encoding != new.encoding or len(old.shape) != len(new.shape):
         return False
     keeps_sizes = all(new_size in (old_size, -1) for old_size, new_size in zip(old.shape, new.shape, strict=True))
     return keeps_sizes and set(old.media_types or ()) <= set(new.media_types or ())
@@ -43,4 +43,4 @@ def _is_subset(old: ItemSpec, new: ItemSpec) -> bool:
 
 def _describe(spec: ItemSpec) -> str:
     files = f" ({', '.join(sorted(spec.media_types))})" if spec.media_types else ""
-    return f"{spec.datatype} {list(spec.shape)}{files}"
+    return f"{spec.encoding or spec.datatype} {list(spec.shape)}{files}"

@@ -6,6 +6,7 @@ exception is a category, because an encoder may reject any value that it was not
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from base64 import b64encode
@@ -67,11 +68,21 @@ def build_v1_example(config: RuntimeConfig) -> Document:
     for spec in config.request_signature.inputs:
         if spec.media_types:
             record[spec.name] = {"b64": _encode_gray_photo()}
+        elif spec.is_json:
+            values = map(_parse_json_example, _list_values(spec, config))
+            record |= dict(zip(spec.columns or (spec.name,), values, strict=True))
         elif has_named_columns(spec):
             record |= _name_values(spec, _list_values(spec, config))
         else:
             record[spec.name] = _nest_values(_list_values(spec, config), _get_example_shape(spec))
     return _add_label_parameter({"instances": [record]}, config)
+
+
+def _parse_json_example(text: Value) -> object:
+    try:
+        return json.loads(str(text))
+    except ValueError:  # a synthetic text
+        return text
 
 
 def list_configuration_examples(spec: TensorSpec, config: RuntimeConfig) -> list[str]:

@@ -35,6 +35,8 @@ SHAPES_PARAMETER = "item_shapes"
 
 _MAX_PADDING_BYTES = 256 << 20
 """A wide and a tall result would be padded to a huge square."""
+_BYTES_PER_ELEMENT = 16
+"""About the JSON of one number."""
 _BASE64_CHUNK_BYTES = 3 << 18
 """A multiple of three, so that the encoded chunks can be concatenated. Each takes about a millisecond."""
 
@@ -47,7 +49,8 @@ class ItemEncoder(ResponseEncoder):
         super().__init__(config, regions, revision, outputs)
         self._media_types = {spec.name: spec.media_types[0] for spec in outputs if spec.is_file and spec.media_types}
         """The media type of each output that is a file."""
-        self._has_fixed_shapes = all(spec.fixed and not spec.is_file for spec in outputs)
+        self._json_outputs = frozenset(spec.name for spec in outputs if spec.is_json)
+        self._has_fixed_shapes = all(spec.fixed and not spec.is_file and not spec.is_json for spec in outputs)
         self._has_prediction_log = config.serving.prediction_log is not None
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
@@ -74,6 +77,8 @@ class ItemEncoder(ResponseEncoder):
             if choice.signal is not None:
                 elements += request.rows
                 continue
+            if choice.name in self._json_outputs:
+                elements += sum(text.nbytes for text in self._read_results(choice, lease)) // _BYTES_PER_ELEMENT
             shapes = _list_shapes(self._read_results(choice, lease))
             elements += request.rows * prod(_get_padded_shape(shapes))
         return elements > CHUNK_ELEMENTS or request.rows * (len(request.outputs) - 1) > v1.MAX_INLINE_OBJECTS
@@ -144,6 +149,8 @@ class ItemEncoder(ResponseEncoder):
         if choice.name in self._media_types:
             key = b'{"%b":' % v1.BASE64_KEY.encode()
             return [v1.Serialized([key, *_encode_base64(file), b"}"]) for file in _read_files(choice, lease)]
+        if choice.name in self._json_outputs:
+            return [v1.Serialized([text.item()]) for text in self._read_results(choice, lease)]
         if not self._list_unequal_shapes(choice, lease):
             return super()._read_v1_output(choice, lease)
         results = [np.asarray(result) for result in self._read_values(choice, lease)]  # V1 needs no padding
@@ -152,7 +159,8 @@ class ItemEncoder(ResponseEncoder):
         return results
 
     def _check_finite(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
-        super()._check_finite([choice for choice in choices if choice.name not in self._media_types], lease)
+        unchecked = self._json_outputs.union(self._media_types)
+        super()._check_finite([choice for choice in choices if choice.name not in unchecked], lease)
 
 
 def _read_files(choice: RequestedOutput, lease: Lease) -> list[memoryview]:

@@ -65,6 +65,21 @@ class DeferredArray:
         """`text` includes the outer brackets."""
         self._text = text
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the array has no elements."""
+        return bytes(self._text[1:_OVERLAP_BYTES]).strip() == b"]"
+
+    def load(self) -> Any:
+        """Parse the text into lists, which may differ in length.
+
+        Raises:
+            ValueError: It is invalid, or too long to parse at once.
+        """
+        if len(self._text) > MAX_METADATA_BYTES:
+            raise ValueError(f"expected at most {MAX_METADATA_BYTES} bytes for a nested array; send fewer values")
+        return _loads(self._text)
+
     def inspect(self) -> tuple[list[int], object]:
         """Return the shape that the first inner arrays imply, and False if the elements are booleans, otherwise 0."""
         chunks = (bytes(self._text[at : at + CHUNK_BYTES]) for at in range(0, len(self._text), CHUNK_BYTES))

@@ -128,6 +128,7 @@ def _list_input_parameters(spec: ItemSpec, config: RuntimeConfig) -> dict[str, s
         "column_types": spec.column_types,
         "literal_values": spec.literal_values,
         "allow_infinity": spec.allow_infinity,
+        "encoding": spec.encoding,
     }
     return {f"{key}.{spec.name}": orjson.dumps(value).decode() for key, value in values.items() if value}
 

@@ -160,7 +160,7 @@ def _describe_record(config: RuntimeConfig) -> Document:
             properties[spec.name] = _describe_row(spec)
             continue
         for name, column_type in zip(spec.columns or (), list_column_types(spec), strict=True):
-            properties[name] = _describe_column(column_type, spec)
+            properties[name] = _describe_row(spec) if spec.is_json else _describe_column(column_type, spec)
     required = [name for name in properties if name not in (config.serving.optional_columns or ())]
     return {"type": "object", "required": required, "properties": properties}
 
@@ -181,6 +181,8 @@ def _describe_column(column_type: ColumnType, spec: TensorSpec) -> Document:
 
 def _describe_row(spec: TensorSpec) -> Document:
     """Return the schema of one row of a tensor in the V1 protocol: a nested array, a scalar or a file."""
+    if isinstance(spec, ItemSpec) and spec.is_json:
+        return {"description": "Any JSON value."}
     schema: Document = {"type": _list_element_types(spec)}
     for size in reversed(spec.shape):
         bounds = {"maxItems": spec.max_length} if size == -1 else {"minItems": size, "maxItems": size}

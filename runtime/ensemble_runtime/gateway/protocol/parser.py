@@ -200,6 +200,8 @@ class InferRequest:
     """The binary column that holds `row_ids`, until it has arrived."""
     explained: ExplainedOutput | None = None
     """Set if the response has explanations in place of the outputs."""
+    item_shapes: Mapping[str, Sequence[tuple[int, ...]]] | None = None
+    """For each input whose items have been padded to one shape, their own shapes."""
 
 
 def _get_record_settings(config: RuntimeConfig) -> tuple[tuple[str, ...], str | None]:

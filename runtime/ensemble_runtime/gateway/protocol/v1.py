@@ -21,10 +21,10 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.columns import Field, Gaps
 from ensemble_runtime.gateway.protocol.json_tensors import DeferredArray
 from ensemble_runtime.gateway.response import CHUNK_ELEMENTS
+from ensemble_runtime.tables import json_values
 from ensemble_runtime.tables.columns import format_names
 
-BASE64_KEY = "b64"
-"""The key of an object that stands for binary data."""
+BASE64_KEY = json_values.BASE64_KEY
 MAX_INLINE_OBJECTS = 512
 """Serializing this many rows of a response one at a time takes about a millisecond."""
 _MAX_KEYS = 1 << 17
