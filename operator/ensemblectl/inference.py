@@ -16,7 +16,9 @@ from numpy.typing import ArrayLike, NDArray
 
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.client.explanations import Explanations, ExplanationTarget, explain_rows
-from ensemblectl.client.inference import mask_nan_labels, predict
+from ensemblectl.client.files import to_object_array
+from ensemblectl.client.inference import holds_json, mask_nan_labels, predict
+from ensemblectl.client.results import list_rows
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.memory import convert_rows
 from ensemblectl.host.pool import HOSTS
@@ -77,6 +79,7 @@ class Ensemble:
 
         Returns:
             Results that differ in size, such as the masks of photos, are an array of arrays, and files are `bytes`.
+            Nested results are an array of dicts, lists and other values of JSON.
 
         Raises:
             EnsembleError: The rows do not match the inputs, a member failed, or the ensemble is closed.
@@ -99,7 +102,8 @@ class Ensemble:
         labels, nan_rows = mask_nan_labels(outputs, model.outputs)
         if len(nan_rows):
             warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
-        return {name: np.asarray(values) for name, values in {**outputs, **labels}.items()}
+        parsed = {name: to_object_array(list_rows(values)) for name, values in outputs.items() if holds_json(values)}
+        return {name: np.asarray(values) for name, values in {**outputs, **labels, **parsed}.items()}
 
     def explain(
         self,

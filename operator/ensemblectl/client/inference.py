@@ -9,7 +9,7 @@ import re
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError, EnsembleError
+from ensemble_runtime.tables.json_values import JsonText
 from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 from ensemblectl.client.connection import Connection, connect, run_concurrently
@@ -424,7 +425,8 @@ class RequestSender:
             if self._row_ids is not None:
                 parameters = {**parameters, "row_ids": json.dumps(self._row_ids[part].tolist())}
             request = encode_request(self._server, self._inputs, part, parameters, self._outputs, request_id)
-            return await _send_with_retries(connection, request, self._server.file_outputs)
+            result = await _send_with_retries(connection, request, self._server.file_outputs)
+            return _mark_json_outputs(result, self._server.json_outputs)
         except DataError as error:
             raise _BadPartError(error) from error
         except ServerRefusedError as error:
@@ -484,6 +486,18 @@ class RequestSender:
 
     def _report_progress(self) -> None:
         self._on_progress(self._done + sum(self._running.values()), self._total)
+
+
+def _mark_json_outputs(result: InferenceResult, names: Collection[str]) -> InferenceResult:
+    outputs = dict(result.outputs)
+    for name in outputs.keys() & names:
+        outputs[name] = to_object_array(map(JsonText, outputs[name].tolist()))
+    return replace(result, outputs=outputs)
+
+
+def holds_json(array: NDArray[Any]) -> bool:
+    """Return whether the rows of an output are the texts of JSON values."""
+    return array.ndim == 1 and len(array) > 0 and isinstance(array[0], JsonText)
 
 
 class _BadPartError(Exception):

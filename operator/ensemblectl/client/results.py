@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemblectl.client.inference import Arrays, is_ragged, join_rows
+from ensemblectl.client.inference import Arrays, holds_json, is_ragged, join_rows
 from ensemblectl.client.server import ServedModel
 
 BOX_SCORE = 4
@@ -56,7 +57,9 @@ def to_lists(outputs: Arrays, server: ServedModel) -> dict[str, Any]:
 
 
 def list_rows(values: NDArray[Any]) -> list[Any]:
-    """Return an output as nested lists, also if its rows differ in shape."""
+    """Return an output as nested lists, also if its rows differ in shape or are JSON."""
+    if holds_json(values):
+        return list(map(json.loads, values))
     rows: list[Any] = [row.tolist() for row in values] if is_ragged(values) else values.tolist()
     return rows
 

@@ -56,6 +56,8 @@ class TensorMetadata:
     literal_values: Mapping[str, Sequence[str]] | None = None
     """By column, the words such as None that are not null in a CSV file."""
     allow_infinity: bool = False
+    is_json: bool = False
+    """Whether each element is the text of a JSON value."""
 
 
 @dataclass(frozen=True)
@@ -100,6 +102,12 @@ class ServedModel:
         """The media types of each output that is a file."""
         specs = (spec for spec in self.outputs.values() if isinstance(spec, ItemSpec) and spec.is_file)
         return {spec.name: spec.media_types or () for spec in specs}
+
+    @property
+    def json_outputs(self) -> list[str]:
+        """The outputs that are JSON texts."""
+        specs = [spec for spec in self.outputs.values() if isinstance(spec, ItemSpec)]
+        return [spec.name for spec in specs if spec.is_json]
 
     @property
     def has_varying_results(self) -> bool:
@@ -203,6 +211,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
             tensor.media_types or (),
             tensor.literal_values,
             bool(tensor.allow_infinity),
+            tensor.is_json,
         )
         for tensor in signature.inputs
     ]
@@ -298,6 +307,7 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
         media_types,
         literal_values,
         allow_infinity,
+        is_json=bool(parameters.get(f"encoding.{name}")),
     )
 
 

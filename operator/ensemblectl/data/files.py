@@ -20,7 +20,7 @@ from ensemble_runtime.tables.parsing import TextColumns, Warn, no_text_columns
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.installation import suggest_extras
 from ensemblectl.client.files import to_object_array
-from ensemblectl.client.inference import is_ragged
+from ensemblectl.client.inference import holds_json, is_ragged
 from ensemblectl.client.results import list_rows
 from ensemblectl.data.column_types import FileColumn, read_typed_columns
 from ensemblectl.data.images import ImageFolder
@@ -150,11 +150,18 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
             case ".npy":
                 if len(arrays) != 1:
                     raise DataError(f"{file}: .npy holds one array, but the outputs are {', '.join(arrays)}; use .npz")
-                np.save(file, np.asarray(next(iter(arrays.values()))), allow_pickle=False)
+                np.save(file, _to_numpy(next(iter(arrays.values()))), allow_pickle=False)
             case _:
-                write_npz(file, {name: np.asarray(x) for name, x in arrays.items()})
+                write_npz(file, {name: _to_numpy(x) for name, x in arrays.items()})
     except OSError as error:
         raise DataError(f"{file}: {error.strerror or error}") from error
+
+
+def _to_numpy(values: NDArray[Any]) -> NDArray[Any]:
+    """Return an output as a NumPy file holds it, without a mask or objects."""
+    import numpy as np
+
+    return np.asarray(values, str if holds_json(values) else None)
 
 
 def _check_row_shapes(file: Path, arrays: Arrays) -> None:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import TableReader, read_columns
+from ensemble_runtime.tables.columns import find_columns, list_json_columns
 from ensemble_runtime.tables.parsing import Warn, ignore_warning
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.files import FileValue, to_object_array
@@ -79,10 +80,15 @@ def _to_columns(rows: Any, inputs: Sequence[TensorMetadata]) -> dict[str, Any]:
     is_records = isinstance(rows, list | tuple) and len(rows) > 0 and all(isinstance(row, Mapping) for row in rows)
     if is_records:
         rows = transpose_records(rows)
-    columns = dict(rows) if isinstance(rows, Mapping) else {inputs[0].name: rows}
+    is_one_json_column = inputs[0].is_json and len(inputs[0].columns) == 1
+    only_name = inputs[0].columns[0] if is_one_json_column else inputs[0].name
+    columns = dict(rows) if isinstance(rows, Mapping) else {only_name: rows}
     for tensor in inputs:
         if tensor.media_types and tensor.name in columns:
             columns[tensor.name] = _convert_item_list(tensor.name, columns[tensor.name])
+    for name in find_columns(list_json_columns(inputs), list(map(str, columns))).values():
+        if isinstance(columns.get(name), list):  # an array would give all their numbers one type
+            columns[name] = tuple(columns[name])
     return columns
 
 

@@ -18,6 +18,7 @@ from ensemble_runtime.compare.comparators import measure_differences
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import Array
 from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.tables.json_values import pair_json_leaves
 from ensemble_runtime.verification.comparison import PairedValues, allow_decisions
 
 _BOUNDARY_SHARE = 0.01
@@ -40,11 +41,12 @@ def judge_flips(paired: PairedValues, tolerance: Tolerance, checked: Collection[
     flips = paired.compare(tolerance)
     flipped = set(flips.mismatched_rows)
     large = []
-    others = PairedValues(paired.name)
+    others = PairedValues(paired.name, is_json=paired.is_json)
+    is_small = _is_small_json_flip if paired.is_json else _is_small_flip
     for record, expected, actual in zip(paired.records, paired.expected, paired.actual, strict=True):
         if record not in flipped:
             others.add(record, expected, actual)
-        elif not checked or not _is_small_flip(expected, actual, tolerance.relative):
+        elif not checked or not is_small(expected, actual, tolerance.relative):
             large.append(record)
 
     allowed = allow_decisions(tolerance).count_allowed_outliers(flips.rows)
@@ -56,6 +58,19 @@ def judge_flips(paired: PairedValues, tolerance: Tolerance, checked: Collection[
         return Judgement(flips, flips)
     largest = others.compare(tolerance).largest_difference
     return Judgement(flips.model_copy(update={"largest_difference": largest}), flips)
+
+
+def _is_small_json_flip(expected: Array, actual: Array, tolerance: float) -> bool:
+    leaves = pair_json_leaves(expected.item(), actual.item())
+    return leaves is not None and all(_is_similar_leaf(stored, served, tolerance) for _, stored, served in leaves)
+
+
+def _is_similar_leaf(expected: object, actual: object, tolerance: float) -> bool:
+    if isinstance(expected, str) and isinstance(actual, str):
+        return _is_similar_text(expected, actual)
+    if isinstance(expected, int | float) and isinstance(actual, int | float):
+        return math.isclose(expected, actual, rel_tol=tolerance)
+    return expected == actual
 
 
 def _is_small_flip(expected: Array, actual: Array, tolerance: float) -> bool:

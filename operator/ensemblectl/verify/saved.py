@@ -141,7 +141,7 @@ def request_saved(server: OfflineServer, saved: SavedResults, tolerance: float |
             responses.append(predict(server.model, inputs, rows_per_request=server.request_rows, parameters={}).outputs)
             bar.update(task, advance=1)
     allowed = find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance)
-    return ServedResults(saved, pair_results(requests, responses), allowed)
+    return ServedResults(saved, pair_results(requests, responses, server.model.json_outputs), allowed)
 
 
 def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served: ServedResults) -> VerificationReport:

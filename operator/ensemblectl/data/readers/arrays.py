@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader
 from ensemble_runtime.util.npz import load_numpy_file
-from ensemblectl.data.readers.values import convert_array, convert_values
+from ensemblectl.data.readers.values import convert_array, convert_json_values, convert_values
 
 Array = NDArray[Any]
 
@@ -42,10 +42,7 @@ class MappingReader(TableReader):
             return np.array(["text"])
 
     def read(self, selection: Selection) -> Iterator[Batch]:
-        columns = {
-            name: self._convert(name, is_text=selection.is_text(name), is_typed=selection.is_typed(name))
-            for name in selection.columns
-        }
+        columns = {name: self._read_column(name, selection) for name in selection.columns}
         ids = [self._load_ids(name) for name in selection.ids]
         lengths = {len(column) for column in (*columns.values(), *ids)}
         if len(lengths) != 1 or 0 in lengths:
@@ -53,6 +50,12 @@ class MappingReader(TableReader):
                 f"{self.source}: got arrays of {sorted(lengths)} rows, expected one positive number of rows"
             )
         yield Batch(np.arange(lengths.pop()), columns, ids)
+
+    def _read_column(self, name: str, selection: Selection) -> Array:
+        if not selection.is_json(name):
+            return self._convert(name, is_text=selection.is_text(name), is_typed=selection.is_typed(name))
+        column = self._columns[name]
+        return convert_json_values(name, column.tolist() if hasattr(column, "iloc") else self._load(name))
 
     def _load(self, name: str) -> Array | list[Any]:
         column = self._columns[name]

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader
 from ensemblectl.data.readers.formats import import_pyarrow, is_storage_failure
-from ensemblectl.data.readers.values import add_axis, convert_values
+from ensemblectl.data.readers.values import add_axis, convert_json_values, convert_values
 
 Array = NDArray[Any]
 
@@ -91,11 +91,20 @@ def _summarize(error: Exception) -> str:
 
 
 def _convert_table(table: Any, first_row: int, selection: Selection) -> Batch:
-    columns = {
-        name: convert_arrow_column(table[name], is_text=selection.is_text(name), is_typed=selection.is_typed(name))
-        for name in selection.columns
-    }
+    columns = {name: _read_column(table, name, selection) for name in selection.columns}
     return Batch(np.arange(first_row, first_row + len(table)), columns, [table[name] for name in selection.ids])
+
+
+def _read_column(table: Any, name: str, selection: Selection) -> Array:
+    if selection.is_json(name):
+        return convert_json_values(name, _list_json_values(table[name]))
+    return convert_arrow_column(table[name], is_text=selection.is_text(name), is_typed=selection.is_typed(name))
+
+
+def _list_json_values(column: Any) -> list[Any]:
+    # Arrow stores a period as an ordinal, and an interval as a struct.
+    is_from_pandas = getattr(column.type, "extension_name", "").startswith("pandas.")
+    return list(column.to_pandas() if is_from_pandas else column.to_pylist())
 
 
 def _sample_type(kind: Any) -> Array:
@@ -114,7 +123,8 @@ def convert_arrow_column(column: Any, *, is_text: bool = False, is_typed: bool =
     import pyarrow.compute
 
     types = pyarrow.types
-    if types.is_dictionary(column.type):
+    # Arrow cannot decode the categories of Polars, which are views, but it can list them.
+    if types.is_dictionary(column.type) and str(column.type.value_type) != "string_view":
         column = column.cast(column.type.value_type)
     kind = column.type
     keeps_type = is_typed or not is_text

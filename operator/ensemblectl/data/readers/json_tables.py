@@ -16,7 +16,7 @@ from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.parsing import Warn, compose_accents
 from ensemblectl.data.readers.arrays import MappingReader
 from ensemblectl.data.readers.json_layouts import extract_columns
-from ensemblectl.data.readers.values import convert_values
+from ensemblectl.data.readers.values import convert_json_values, convert_values
 
 _BATCH_CHARACTERS = 2**20
 _SAMPLE_ROWS = 100
@@ -143,6 +143,9 @@ class JsonLinesReader(TableReader):
         for name in selection.columns:
             records = exact_records if selection.is_exact(name) else block.records.values()
             values = [record.get(keys[name]) for record in records]
+            if selection.is_json(name):
+                columns[name] = convert_json_values(name, values)
+                continue
             try:
                 columns[name] = convert_values(
                     values, is_text=selection.is_text(name), is_typed=selection.is_typed(name)

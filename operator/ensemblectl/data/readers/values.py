@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any
@@ -11,7 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection
+from ensemble_runtime.tables.json_values import MAX_DEPTH, JsonValueError, dump_json
 from ensemble_runtime.tables.parsing import parse_column, to_number_array
 
 Array = NDArray[Any]
@@ -63,6 +65,19 @@ def convert_array(array: Array, *, is_text: bool = False, is_typed: bool = False
     if array.dtype.kind == "f" and not is_text:
         return np.asarray(np.ma.filled(array, np.nan))
     return convert_values(array.tolist(), is_text=is_text, is_typed=is_typed)
+
+
+def convert_json_values(name: str, values: Iterable[Any]) -> Array:
+    """Return the JSON text of each row.
+
+    Raises:
+        DataError: A value has no JSON form.
+    """
+    try:
+        # The server checks the exact depth, so that such a value fails only its own row.
+        return _to_objects([dump_json(value, allow_nan=True, levels=4 * MAX_DEPTH) for value in values])
+    except JsonValueError as error:
+        raise DataError(f"data: column '{name}': {error}") from None
 
 
 def add_axis(flat: Array, rows: int, length: int) -> Array:
