@@ -106,6 +106,7 @@ nav:
       - reference/data-files.md
       - reference/tolerances.md
       - reference/python-api.md
+      - reference/records.md
       - reference/metrics.md
       - reference/pods.md
       - runtime.md

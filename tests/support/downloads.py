@@ -63,6 +63,7 @@ SLOW: Providers = {
     "onnxruntime-gpu-cuda12": partial(real_provider.provide_wheel, "cuda12"),
     "ray": third_party.provide_ray,
     "gcsfs": third_party.provide_gcsfs,
+    "polars": third_party.provide_polars,
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
     "mlflow-server": third_party.provide_mlflow_server,

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +17,7 @@ import yaml
 from PIL import Image
 
 from ensemblectl import Ensemble
+from ensemblectl.local.serving import find_free_port
 
 
 def softmax(logits: np.ndarray, axis: int = -1) -> np.ndarray:
@@ -82,3 +88,20 @@ def make_tokenizer():
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     tokenizer.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", special_tokens=[("[CLS]", 2)])
     return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="[PAD]", unk_token="[UNK]")
+
+
+@contextmanager
+def serve(manifest):
+    """Run `up`, and yield its URL and the curl commands that it suggests."""
+    port = find_free_port("127.0.0.1")
+    log = manifest.with_suffix(".log")
+    command = [sys.executable, "-m", "ensemblectl", "up", manifest, "--port", str(port)]
+    with log.open("w") as file, subprocess.Popen(command, stdout=file, stderr=file) as server:
+        try:
+            while "ensemblectl predict" not in log.read_text():
+                assert server.poll() is None, log.read_text()
+                time.sleep(0.05)
+            lines = log.read_text().splitlines()
+            yield f"http://127.0.0.1:{port}", [shlex.split(line) for line in lines if line.startswith("  curl")]
+        finally:
+            server.terminate()

@@ -16,6 +16,7 @@ from support.environments import CACHE, provide_environment
 RAY = "ray[data]==2.61.0"
 SPARK = "pyspark==4.3.0"
 MLFLOW = "mlflow==3.18.0"
+POLARS = "polars==2.2.0"
 SHAP = "shap==0.51.0"
 AZURITE = "azurite@3.35.0"
 PERF_ANALYZER = "perf-analyzer==2.60.0"
@@ -63,6 +64,11 @@ def provide_mlflow() -> Path:
 def provide_mlflow_server() -> Path:
     """Return the `bin` folder of an environment that has MLflow, and the model libraries of this checkout."""
     return provide_environment(MLFLOW)
+
+
+def provide_polars() -> Path:
+    """Return a Python that has Polars and this checkout."""
+    return provide_environment(POLARS) / "python"
 
 
 def provide_shap() -> Path:

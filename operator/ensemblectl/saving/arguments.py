@@ -18,6 +18,7 @@ from ensemble_runtime.functions.layout import Form, Leaf, Value
 from ensemble_runtime.functions.structures import find_form, list_leaf_paths, to_array
 from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
+from ensemble_runtime.tables.frames import list_categories
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.authoring.columns import EXAMPLE_ROWS, TypedColumn, choose_max_bytes
 from ensemblectl.saving.columns import (
@@ -111,7 +112,7 @@ def _describe_columns(place: str, frames: Sequence[Any]) -> list[Column]:
         own_dtypes = [own[position] for own in dtypes]
         column = describe_column(place, name, values[:, position].tolist(), own_dtypes[0], "NaN")
         if column.categories is not None:
-            is_constant = all(_list_categories(dtype) == column.categories for dtype in own_dtypes)
+            is_constant = all(_list_categories(dtype) == tuple(list_categories(column)) for dtype in own_dtypes)
             changes = {"extends_categories": True} if is_constant else {"categories": None}
             column = column.model_copy(update=changes)
         columns.append(column)

@@ -11,12 +11,14 @@ import numpy as np
 
 from ensemble_runtime.compare.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result
 from ensemble_runtime.functions.structures import pad_rows
 from ensemble_runtime.functions.values import encode_leaves
 from ensemble_runtime.transforms.base import Array, Tensors, slice_rows
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
-from ensemblectl.saving.plain import PlainEnsemble, Result, Run
+from ensemblectl.saving.plain import PlainEnsemble, Run
+from ensemblectl.saving.records.plain_results import Result
 from ensemblectl.saving.rules import RuleSetup
 from ensemblectl.saving.sample import encode_sample, encode_texts
 from ensemblectl.saving.signature import Signature
@@ -138,9 +140,14 @@ def _name_rule_inputs(signature: Signature, rule: RuleSetup, run: Run) -> Tensor
 
 
 def _stack_results(results: Sequence[Result], specs: Sequence[ItemSpec]) -> Tensors:
-    return {
-        spec.name: encode_texts(np.stack([_convert(result[spec.name], spec) for result in results])) for spec in specs
-    }
+    tensors = {}
+    for spec in specs:
+        if spec.is_json:
+            values = [result.whole if is_whole_result(specs) else result.parts[spec.name] for result in results]
+            tensors[spec.name] = encode_json_results(values)
+        else:
+            tensors[spec.name] = encode_texts(np.stack([_convert(result[spec.name], spec) for result in results]))
+    return tensors
 
 
 def _convert(values: Array, spec: ItemSpec) -> Array:

@@ -2,41 +2,37 @@
 
 from __future__ import annotations
 
-import math
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import timezone
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
+from ensemble_runtime.tables.json_values import dump_json
+from ensemble_runtime.tables.value_types import Null, ValueType
 from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
 from ensemblectl.authoring.columns import TypedColumn, declare_columns
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.records.value_types import describe_values, identify_null, name_time_zone
 
 SPELLED_SUFFIX = "values"
 """Ends the name of a tensor with dates, timestamps and large integers."""
 SPELLED_BYTES = 64
+JSON_SUFFIX = "json"
+"""Ends the name of a tensor with the values that no column type holds."""
 
-_Null = Literal["None", "NaN", "NA", "NaT"]
-_LARGE_INTEGER = 2**40
+LARGE_INTEGER = 2**40
 """A column with such a value holds identifiers, which FP64 may round."""
 _DATATYPES = {np.dtype(each.numpy): each for each in Datatype if each not in (Datatype.BYTES, Datatype.BF16)}
 
 
-def identify_null(value: object) -> _Null | None:
-    """Return which object for a missing value this is, or None for any other value."""
-    if value is None:
-        return "None"
-    if value is pandas.NA or value is pandas.NaT:
-        return "NA" if value is pandas.NA else "NaT"
-    return "NaN" if isinstance(value, float | np.floating) and math.isnan(value) else None
-
-
-def describe_column(place: str, name: object, values: Sequence[Any], dtype: Any, default_null: _Null) -> Column:
+def describe_column(
+    place: str, name: object, values: Sequence[Any], dtype: Any, default_null: Null, *, may_mix_types: bool = False
+) -> Column:
     """Return a column whose `tensor` is only the suffix of its kind; see `assign_tensors`.
 
     Raises:
@@ -46,48 +42,85 @@ def describe_column(place: str, name: object, values: Sequence[Any], dtype: Any,
         raise SaveError(f"{place}: got the column {name!r}, expected a string as its name")
     categories = dtype.categories.tolist() if isinstance(dtype, pandas.CategoricalDtype) else None
     present = [value for value in values if identify_null(value) is None]
-    column_type = _infer_type(f"{place}: column '{name}'", [*present, *(categories or ())], dtype)
-    if categories is not None and column_type in (ColumnType.DATE, ColumnType.TIMESTAMP):
-        raise SaveError(f"{place}: column '{name}' has dates as categories; convert them with `astype(str)`")
-    if isinstance(dtype, pandas.DatetimeTZDtype):
-        dtype = _name_time_zone(f"{place}: column '{name}'", dtype)
-    is_timestamp = dtype.kind == "M" and all(isinstance(value, pandas.Timestamp) for value in present)
-    return Column(
+    place = f"{place}: column '{name}'"
+    known = [*present, *(categories or ())]
+    column_type = _infer_type(place, known, dtype, may_mix_types)
+    is_timestamp = _has_pandas_timestamps(present, dtype)
+    column = Column(
         name=name if isinstance(name, str) else int(name),
-        type=column_type,
-        tensor=_choose_suffix(column_type, present),
+        type=column_type or ColumnType.TEXT,
+        tensor=JSON_SUFFIX if column_type is None else _choose_suffix(column_type, present),
         position=0,
-        dtype=str(dtype),
-        null=next(filter(None, map(identify_null, values)), "NaT" if is_timestamp else default_null),
+        dtype=_name_dtype(place, dtype),
+        null=_choose_null(values, dtype, "NaT" if is_timestamp else default_null),
         is_pandas_timestamp=is_timestamp,
-        categories=categories,
+        categories=None if column_type is None else categories,
         is_ordered=categories is not None and bool(dtype.ordered),
+        arrow_schema=_serialize_arrow_dtype(dtype),
     )
+    return _add_value_type(column, describe_values(place, known), categories) if column_type is None else column
 
 
-def _name_time_zone(place: str, dtype: Any) -> Any:
-    """Return a dtype that the server can restore from its name, which not every class of time zone allows."""
-    with suppress(TypeError):
-        return pandas.api.types.pandas_dtype(str(dtype))
-    offset = dtype.tz.utcoffset(None)
-    if offset is None:
-        raise SaveError(f"{place}: its time zone has no IANA name; set one, as in `.dt.tz_convert('Europe/Paris')`")
-    return pandas.DatetimeTZDtype(dtype.unit, timezone(offset))
+def _has_pandas_timestamps(values: Sequence[Any], dtype: Any) -> bool:
+    return all(isinstance(value, pandas.Timestamp) for value in values) if values else dtype.kind == "M"
+
+
+def _choose_null(values: Sequence[Any], dtype: Any, default: Null) -> Null:
+    has_nat = dtype.kind == "m" or isinstance(dtype, pandas.PeriodDtype)
+    return next(filter(None, map(identify_null, values)), "NaT" if has_nat and default != "None" else default)
+
+
+def _add_value_type(column: Column, value_type: ValueType, categories: Sequence[Any] | None) -> Column:
+    """Return a column whose values and categories are JSON."""
+    changes: dict[str, Any] = {"value_type": value_type.model_copy(update={"null": column.null, "keeps_nan": False})}
+    if categories is not None:
+        changes["categories"] = tuple(str(dump_json(category, allow_nan=True)) for category in categories)
+    return column.model_copy(update=changes)
+
+
+def _name_dtype(place: str, dtype: Any) -> str:
+    """Return the name from which the server restores a dtype."""
+    if isinstance(dtype, pandas.DatetimeTZDtype):
+        return f"datetime64[{dtype.unit}, {name_time_zone(place, dtype.tz)}]"
+    if str(dtype) == "string" and not _has_exact_name(dtype):
+        return f"string[{dtype.storage}]"
+    if isinstance(dtype, pandas.SparseDtype) and not _has_exact_name(dtype):
+        return f"Sparse[{dtype.subtype}]"  # another fill value changes only the storage
+    return str(dtype)
+
+
+def _has_exact_name(dtype: Any) -> bool:
+    with suppress(TypeError, ValueError, NotImplementedError):
+        return bool(pandas.api.types.pandas_dtype(str(dtype)) == dtype)
+    return False
+
+
+def _serialize_arrow_dtype(dtype: Any) -> str | None:
+    if not isinstance(dtype, pandas.ArrowDtype) or _has_exact_name(dtype):
+        return None
+    import pyarrow
+
+    return b64encode(pyarrow.schema([("", dtype.pyarrow_dtype)]).serialize()).decode()
 
 
 def _choose_suffix(column_type: ColumnType, values: Sequence[Any]) -> str:
     if column_type is ColumnType.TEXT:
         return "texts"
-    is_large = column_type is ColumnType.INTEGER and any(abs(int(value)) >= _LARGE_INTEGER for value in values)
+    is_large = column_type is ColumnType.INTEGER and any(abs(int(value)) >= LARGE_INTEGER for value in values)
     return SPELLED_SUFFIX if column_type.needs_text or is_large else NUMBERS_SUFFIX
 
 
-def _infer_type(place: str, values: Iterable[Any], dtype: Any) -> ColumnType:
+def _infer_type(place: str, values: Sequence[Any], dtype: Any, may_mix_types: bool) -> ColumnType | None:
+    """Return the type of a column, or None if only JSON holds its values."""
     try:
         # The user's code can distinguish the empty string from null, so strings are Text.
         column_type = infer_type_of_values(values, ColumnType.TEXT)
     except ColumnTypeError as error:
+        if may_mix_types or len(set(map(type, values))) == 1:
+            return None
         raise SaveError(f"{place} {error}") from None
+    if isinstance(dtype, pandas.CategoricalDtype) and column_type in (ColumnType.DATE, ColumnType.TIMESTAMP):
+        return None
     return column_type or find_type_of_dtype(dtype) or ColumnType.TEXT
 
 
@@ -142,7 +175,7 @@ def find_datatype(place: str, arrays: Sequence[np.ndarray[Any, Any]]) -> tuple[D
 
 
 def _has_large_integers(values: np.ndarray[Any, Any]) -> bool:
-    return values.dtype.kind in "iu" and bool((abs(values) >= _LARGE_INTEGER).any())
+    return values.dtype.kind in "iu" and bool((abs(values) >= LARGE_INTEGER).any())
 
 
 def merge_shapes(place: str, shapes: Iterable[tuple[int, ...]]) -> tuple[int, ...]:

@@ -11,9 +11,11 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.functions.layout import Form
 from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.tables.json_values import JsonText, pair_json_leaves
 from ensemble_runtime.transforms.base import Array
-from ensemblectl.saving.columns import identify_null
-from ensemblectl.saving.plain import Flat, Result, Run
+from ensemblectl.saving.plain import Flat, Run
+from ensemblectl.saving.records.plain_results import Result
+from ensemblectl.saving.records.value_types import identify_null
 
 _ROUNDING = 1e-5
 """A matrix product may round one row differently in another batch."""
@@ -89,6 +91,9 @@ def _measure_noise(values: Array) -> Array | float:
 def _is_same_scalar(one: Any, other: Any) -> bool:
     if identify_null(one) or identify_null(other):
         return bool(identify_null(one) and identify_null(other))
+    if isinstance(one, JsonText) and isinstance(other, JsonText) and one != other:
+        leaves = pair_json_leaves(one, other)
+        return leaves is not None and all(_is_same_scalar(first, second) for _, first, second in leaves)
     if one == other:
         return True
     are_floats = isinstance(one, float | np.floating) and isinstance(other, float | np.floating)

@@ -8,12 +8,13 @@ from typing import Any
 
 from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.tables.frame_columns import Column
-from ensemble_runtime.tables.frames import get_null
+from ensemble_runtime.tables.frames import get_null, list_categories
 from ensemblectl.saving.equality import are_same_results, is_padded, is_same_output, is_same_run, is_same_value
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import MAX_PROBED_COLUMNS
 from ensemblectl.saving.sample import Sample, can_hold_null
+from ensemblectl.saving.widening.variations import resize_lists
 
 _REPETITIONS = 16
 """A flip with a probability of one half goes unnoticed once in 65,000 saves."""
@@ -50,19 +51,23 @@ def check_rows_independent(plain: PlainEnsemble, sample: Sample, layout: Record)
         if subjects:
             raise describe_dependence(subjects[0])
 
+    # If all lists of the sample have one length, it hides a function that pads them to the longest.
+    for changes in resize_lists(layout, sample.records[0]):
+        _try_changed_record(plain, sample, changes, row=0)
+
     nulls = {column.name: get_null(column) for column in layout.columns}
     nulls = {name: null for name, null in nulls.items() if can_hold_null(sample.frame[name].dtype)}
-    if nulls and not _try_missing_values(plain, sample, nulls):
+    if nulls and not _try_changed_record(plain, sample, nulls, row=len(sample.records)):
         for name in islice(nulls, MAX_PROBED_COLUMNS):
-            _try_missing_values(plain, sample, {name: nulls[name]})
+            _try_changed_record(plain, sample, {name: nulls[name]}, row=len(sample.records))
 
 
-def _try_missing_values(plain: PlainEnsemble, sample: Sample, nulls: dict[Any, Any]) -> bool:
-    """Check a record with missing values, and return False if the ensemble does not accept them."""
+def _try_changed_record(plain: PlainEnsemble, sample: Sample, changes: dict[Any, Any], row: int) -> bool:
+    """Append a synthetic record, and check one row. Return False if the ensemble does not accept that record."""
 
     def list_steps() -> list[str]:
-        together = plain.run(sample.append(sample.change_first(nulls)))
-        return _list_dependent_steps(plain, together, len(sample.records), runs_members=False)
+        together = plain.run(sample.append(sample.change_first(changes)))
+        return _list_dependent_steps(plain, together, row, runs_members=False)
 
     subjects = plain.prober.attempt(list_steps)
     if subjects:  # the code has accepted the record, and a client's result would vary with the other requests
@@ -120,5 +125,5 @@ def extend_categories(plain: PlainEnsemble, run: Run, layout: Record) -> Record:
 def _is_same_with_another_category(plain: PlainEnsemble, run: Run, column: Column) -> bool:
     frame = run.sample.frame.copy()
     other = "another category" if column.type.needs_text else -987654321
-    frame[column.name] = frame[column.name].cat.set_categories([other, *(column.categories or ())])
+    frame[column.name] = frame[column.name].cat.set_categories([other, *list_categories(column)])
     return is_same_run(run, plain.run(Sample(frame, run.sample.records)))

@@ -9,10 +9,10 @@ from itertools import islice
 from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.tables.frame_columns import Column
 from ensemblectl.messages import format_names
-from ensemblectl.saving.columns import identify_null
 from ensemblectl.saving.equality import is_same_run
 from ensemblectl.saving.plain import PlainEnsemble
 from ensemblectl.saving.probes import MAX_PROBED_COLUMNS
+from ensemblectl.saving.records.value_types import identify_null
 from ensemblectl.saving.sample import Sample
 
 _NULLS = {"None": None, "NaN": math.nan}
@@ -42,6 +42,10 @@ def _list_undecided(plain: PlainEnsemble, sample: Sample, columns: Sequence[Colu
     for column in columns:
         # A DataFrame's other dtypes have only one null, whereas a list of records may hold either.
         can_hold_both = column.dtype == "object" or (column.null == "None" and not plain.definition.is_batched)
-        if can_hold_both and not any(identify_null(record[column.name]) for record in sample.records):
+        if (
+            can_hold_both
+            and column.value_type is None
+            and not any(identify_null(record[column.name]) for record in sample.records)
+        ):
             undecided.append(column)
     return undecided

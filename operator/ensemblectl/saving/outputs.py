@@ -19,8 +19,8 @@ from ensemblectl.saving.arguments import declare_serialized, name_leaves, round_
 from ensemblectl.saving.columns import find_datatype, merge_shapes
 from ensemblectl.saving.definition import Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.plain import Flat, Result
-from ensemblectl.saving.sample import TENSOR_NAME, UNLIMITED
+from ensemblectl.saving.plain import Flat
+from ensemblectl.saving.sample import UNLIMITED
 
 _SUM_TOLERANCE = 1e-3
 _MIN_LENGTH = 1024
@@ -116,23 +116,15 @@ def _merge_outputs(place: str, known: TensorSpec, spec: TensorSpec) -> TensorSpe
     return known.model_copy(update=changes)
 
 
-def declare_results(results: Sequence[Result]) -> list[ItemSpec]:
-    """Return the outputs of a request, given the combine function's result for each record.
+def declare_tensor_result(name: str, arrays: Sequence[Array]) -> ItemSpec:
+    """Return an output of a request, given one result of the combine function for each record.
 
     Raises:
-        SaveError: The results differ in their names, or hold values that cannot be sent.
+        SaveError: No tensor holds them all.
     """
-    if not results[0] or any(result.keys() != results[0].keys() for result in results):
-        raise SaveError("function 'combine': expected the same keys in its result for every record, and at least one")
-    specs = []
-    for name in results[0]:
-        place = f"function 'combine': result '{name}'"
-        if not TENSOR_NAME.fullmatch(name):
-            raise SaveError(f"{place}: expected a name of only letters, digits and _.:/-")
-        arrays = [result[name] for result in results]
-        datatype, _ = find_datatype(place, arrays)
-        specs.append(ItemSpec(name=name, datatype=datatype, **_describe_result(place, datatype, arrays)))
-    return specs
+    place = f"function 'combine': result '{name}'"
+    datatype, _ = find_datatype(place, arrays)
+    return ItemSpec(name=name, datatype=datatype, **_describe_result(place, datatype, arrays))
 
 
 def _describe_result(place: str, datatype: Datatype, arrays: Sequence[Array]) -> Mapping[str, Any]:

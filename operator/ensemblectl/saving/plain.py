@@ -5,25 +5,25 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import pandas
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.functions.calls import call_model
 from ensemble_runtime.functions.layout import Call, Form, Structure
 from ensemble_runtime.functions.records import select_arguments
-from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild, to_array
-from ensemble_runtime.functions.values import name_results
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.functions.result_values import split_result
+from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild
+from ensemble_runtime.functions.values import has_names
 from ensemblectl.saving.definition import Definition, Function, Model
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.prober import Prober
+from ensemblectl.saving.records.plain_results import Result
 from ensemblectl.saving.sample import Sample
-
-Result = Mapping[str, Array]
-"""The named results of one record."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +109,11 @@ def copy_leaf(value: Any) -> Any:
     if find_form(value) is Form.SPARSE:
         return value.tocsr(copy=True)  # not every format can be sliced
     return value.copy() if find_form(value) is not None and hasattr(value, "copy") else value
+
+
+def _copy_cell(value: Any) -> Any:
+    """Return a copy of a record's value, which the user's code may modify at any depth."""
+    return deepcopy(value) if isinstance(value, Mapping | list | tuple | set | np.ndarray) else copy_leaf(value)
 
 
 @contextmanager
@@ -200,27 +205,18 @@ class PlainEnsemble:
             return []
         values = {name: flat.copy_value() for name, flat in outputs.items()}
         with _running("function 'combine'"):
-            named = name_results(self.definition.combine(values, self._make_argument(sample)))
-            if not self.definition.is_batched:
-                return [{name: to_array(value) for name, value in named.items()}]
-            columns = {name: list(value) for name, value in named.items()}
-        count = len(sample.frame)
-        for name, cells in columns.items():
-            if len(cells) != count:
-                raise SaveError(
-                    f"function 'combine': got {len(cells)} rows of '{name}', expected one for each of {count}"
-                )
-        wanted = range(count) if rows is None else rows
-        with _running("function 'combine'"):
-            return [{name: to_array(cells[row]) for name, cells in columns.items()} for row in wanted]
+            result = self.definition.combine(values, self._make_argument(sample))
+            by_record = split_result(result, len(sample.frame)) if self.definition.is_batched else [result]
+            wanted = by_record if rows is None else [by_record[row] for row in rows]
+            return [Result(value, is_named=has_names(result)) for value in wanted]
 
     def _make_argument(self, sample: Sample) -> Any:
         if not self.definition.is_batched:
-            return {name: copy_leaf(value) for name, value in sample.records[0].items()}
+            return {name: _copy_cell(value) for name, value in sample.records[0].items()}
         frame = sample.frame.copy()
-        for name, value in sample.frame.select_dtypes(object).iloc[0].items():
-            if find_form(value) is not None:
-                frame[name] = np.fromiter(map(copy_leaf, frame[name]), object)
+        for name, cells in sample.frame.items():
+            if cells.dtype == object and pandas.api.types.infer_dtype(cells).startswith(("mixed", "unknown")):
+                frame[name] = np.fromiter(map(_copy_cell, cells), object)
         return frame
 
     def _check_rows(self, rows: Mapping[str, int], records: int) -> None:

@@ -24,11 +24,15 @@ from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
 from ensemble_runtime.tables.frames import get_null
 from ensemble_runtime.transforms.base import Array
-from ensemblectl.saving.columns import identify_null
 from ensemblectl.saving.plain import PlainEnsemble, Run, is_table
+from ensemblectl.saving.records.plain_results import Result
+from ensemblectl.saving.records.value_types import identify_null
 from ensemblectl.saving.sample import Sample, list_free_texts
+from ensemblectl.saving.widening.variations import add_fractions, resize_lists, vary_results
 
 MAX_PROBED_COLUMNS = 32
+_VARIED_RUNS = 2
+_COMPARED_RECORDS = 3
 _MAX_LABEL_CHARACTERS = 32
 _MEDIUM_WORDS = 150
 _LONG_WORDS = 20_000
@@ -47,6 +51,8 @@ class Probes:
     """Records of other sizes. They only show which axes vary."""
     longest_text: Run | None
     """If the functions truncate texts: the one of `resized` whose text is longer than they keep."""
+    results: Sequence[Result] = ()
+    """Those of the combine function alone, for far larger and smaller numbers."""
 
     def list_subsets(self) -> list[Probes]:
         """Return these probes, then each kind alone, and at last none."""
@@ -54,32 +60,34 @@ class Probes:
         if self.missing and self.resized:
             subsets += [replace(self, missing=()), replace(self, resized=(), longest_text=None)]
         if self.missing or self.resized:
-            subsets.append(Probes((), (), None))
+            subsets.append(Probes((), (), None, self.results))
         return subsets
 
 
 def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Path, *, has_dtypes: bool) -> Probes:
     """Vary the first record. `folder` receives the files of other sizes, and a DataFrame `has_dtypes`."""
     texts = list_free_texts(layout)
-    missing = _probe_nulls(plain, sample, layout.columns)
+    features = _drop_identifiers(plain, sample, layout.columns)
+    missing = _probe_nulls(plain, sample, features)
     missing += _run_all(plain, sample, [{column.name: "" for column in texts}] if texts else [])
     if not any(model.is_network for model in plain.definition.models):  # an export may treat infinity differently
         missing += _probe_number(plain, sample, layout.columns, ColumnType.FLOAT, lambda _: math.inf)
-    if not has_dtypes:  # a price may be 10 in all these records, and 10.5 in the next
-        missing += _probe_number(plain, sample, layout.columns, ColumnType.INTEGER, lambda number: number + 0.5)
+    fractions = _probe_fractions(plain, sample, layout, features if has_dtypes else layout.columns, has_dtypes)
+    missing += fractions
+    first = plain.run(sample.take([0]))
+    results = []
+    for run in (first, *fractions[:_VARIED_RUNS]):
+        results += vary_results(plain, layout, run)
 
-    changes: list[dict[Any, Any]] = []
-    for leaf in layout.leaves:
-        value = sample.records[0][leaf.tensor]
-        changes += plain.prober.attempt(list, _resize_leaf(leaf, value, folder)) or []
-    original = _list_shapes(plain.run(sample.take([0])), layout)
+    changes = _resize_record(plain, layout, sample.records[0], folder)
+    original = _list_shapes(first, layout)
 
     def run_resized(changes: Sequence[dict[Any, Any]]) -> list[Run]:
         return [run for run in _run_all(plain, sample, changes) if _list_shapes(run, layout) != original]
 
     resized = run_resized(changes)
     if not texts:
-        return Probes(missing, resized, None)
+        return Probes(missing, resized, None, results)
     lengthened = run_resized([_lengthen_texts(sample, texts, _MEDIUM_WORDS)])
     # Code that parses a label may take hours for a long one. A tokenizer would have returned more tokens by now.
     may_be_tokenized = bool(lengthened) or not all(_has_only_labels(sample, column) for column in texts)
@@ -87,7 +95,15 @@ def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Pat
     # Without truncation, a model would get a huge input.
     if may_be_tokenized and plain.prober.attempt(_truncates_texts, plain, sample, texts):
         longest = run_resized([_lengthen_texts(sample, texts, _LONG_WORDS)])
-    return Probes(missing, [*resized, *lengthened, *longest], next(iter(longest), None))
+    return Probes(missing, [*resized, *lengthened, *longest], next(iter(longest), None), results)
+
+
+def _resize_record(plain: PlainEnsemble, layout: Record, record: dict[Any, Any], folder: Path) -> list[dict[Any, Any]]:
+    changes = resize_lists(layout, record)
+    changes += plain.prober.attempt(_lengthen_tensors, layout, record) or []
+    for leaf in layout.leaves:
+        changes += plain.prober.attempt(list, _resize_leaf(leaf, record[leaf.tensor], folder)) or []
+    return changes
 
 
 def _list_shapes(run: Run, layout: Record) -> list[tuple[int, ...]]:
@@ -103,6 +119,41 @@ def _probe_nulls(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]
     if runs or len(nulls) == 1:
         return runs
     return _run_all(plain, sample, [{name: null} for name, null in nulls.items()][:MAX_PROBED_COLUMNS])
+
+
+def _probe_fractions(
+    plain: PlainEnsemble, sample: Sample, layout: Record, columns: Sequence[Column], has_dtypes: bool
+) -> list[Run]:
+    """A price may be 10 in all these records, and 10.5 in the next."""
+    if has_dtypes:  # pandas infers int64, whereas the user has chosen any other dtype
+        columns = [column for column in columns if column.dtype == "int64"]
+        for function in plain.definition.functions:
+            selected = set(function.selection or ())  # a model without a function keeps the types of its training
+            columns = [column for column in columns if column.name not in selected]
+    runs = _probe_number(plain, sample, columns, ColumnType.INTEGER, lambda number: number + 0.5)
+    changes = add_fractions(layout, sample.records[0])
+    nested = _run_all(plain, sample, changes[:1]) or _run_all(plain, sample, changes[1:])
+    return runs + list(filter(_has_finite_results, nested))
+
+
+def _drop_identifiers(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> list[Column]:
+    """Leave out the integers and texts that a result copies. A synthetic null would change that result's datatype."""
+    candidates = [column for column in columns if column.type in (ColumnType.INTEGER, ColumnType.TEXT)]
+    candidates = [column for column in candidates if column.value_type is None]
+    if plain.definition.combine is None or not candidates:
+        return list(columns)
+    runs = [plain.run(sample.take([row])) for row in range(min(len(sample.records), _COMPARED_RECORDS))]
+    identifiers = {column.name for column in candidates if _is_returned(column, runs)}
+    return [column for column in columns if column.name not in identifiers]
+
+
+def _is_returned(column: Column, runs: Sequence[Run]) -> bool:
+    values = [str(run.sample.records[0][column.name]) for run in runs]
+    for name, first in runs[0].results[0].items():
+        is_same_kind = (first.dtype.kind == "O") == (column.type is ColumnType.TEXT)
+        if is_same_kind and values == [str(run.results[0].get(name)) for run in runs]:
+            return len(set(values)) == len(values)
+    return False
 
 
 def _probe_number(
@@ -181,6 +232,17 @@ def _truncates_texts(plain: PlainEnsemble, sample: Sample, columns: Sequence[Col
             return False
         shapes.append([values.shape for values in arrays])
     return shapes[0] == shapes[1]
+
+
+def _lengthen_tensors(layout: Record, record: dict[Any, Any]) -> list[dict[Any, Any]]:
+    """Return the tensors of each length at twice that length. The code may need parallel arrays to stay parallel."""
+    changes_by_length: dict[int, dict[Any, Any]] = {}
+    for leaf in layout.leaves:
+        if leaf.dtype and np.ndim(record[leaf.tensor]):
+            values = to_array(record[leaf.tensor])
+            longer = decode_leaf(leaf, {leaf.tensor: np.concatenate([values, values])})
+            changes_by_length.setdefault(len(values), {})[leaf.tensor] = longer
+    return [changes for changes in changes_by_length.values() if len(changes) > 1]
 
 
 def _resize_leaf(leaf: Leaf, value: Any, folder: Path) -> Iterator[dict[Any, Any]]:

@@ -23,7 +23,7 @@ from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.functions.archive import write_archive
 from ensemble_runtime.functions.layout import CLASSES_KEY, Record
-from ensemble_runtime.tables.frames import find_time_zone
+from ensemble_runtime.tables.frames import find_time_zone, has_pandas_values
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes
@@ -45,6 +45,7 @@ from ensemblectl.saving.nulls import choose_nulls
 from ensemblectl.saving.pickling import pickle_objects
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import run_probes
+from ensemblectl.saving.records.polars_data import adapt_polars, has_function
 from ensemblectl.saving.reference.own_models import measure_drift, run_own_models
 from ensemblectl.saving.reference.whole_data import check_index_unneeded, check_whole_data
 from ensemblectl.saving.remedies import verify_draft
@@ -96,8 +97,8 @@ def save(
             but your settings and comments in its manifest stay.
         members: By name, a model, or a model with its preprocessing function. That function takes a record, and returns
             the model's input with any number of rows.
-        combine: Takes each member's output for those rows by name, and the record. It returns an array, or a mapping
-            of named results.
+        combine: Takes each member's output for those rows by name, and the record. It returns an array, a mapping
+            of named results, or any other value that JSON can hold.
         data: A DataFrame or a list of records, as clients will send them. A `pathlib.Path` marks a file, and a NumPy
             array a tensor.
         rule: Without `combine`, a built-in rule. The default is the mean.
@@ -118,7 +119,9 @@ def save(
     destination = Path(folder).expanduser()
     settings = read_argument(manifest)
     progress = _Progress()
-    sample, record = read_sample(data, _MAX_BATCHED_RECORDS)
+    members, combine, data = adapt_polars(members, combine, data, is_batched=batched)
+    needs_tensors = isinstance(members, Mapping) and not all(map(has_function, members.values()))
+    sample, record = read_sample(data, _MAX_BATCHED_RECORDS, needs_tensors=needs_tensors)
     plain = PlainEnsemble(read_definition(members, combine, record, is_batched=batched))
     weighting = None if combine is not None else read_weighting(rule, weights, list(members))
 
@@ -331,7 +334,7 @@ class _Writer:
             CLASSES_KEY: layout.output_classes,
         }
         needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)
-        needs_pandas |= any(column.is_pandas_timestamp or find_time_zone(column) for column in layout.record.columns)
+        needs_pandas |= any(map(has_pandas_values, layout.record.columns))
         pickled = pickle_objects(
             "the functions",
             objects,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import mimetypes
+import os
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
@@ -19,8 +20,11 @@ from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.tables.column_values import INTEGER_LIMITS
 from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
 from ensemble_runtime.tables.frames import encode_frame
+from ensemble_runtime.tables.json_values import dump_json, list_json_leaves
+from ensemble_runtime.tables.value_types import Null
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.saving.columns import (
     assign_tensors,
@@ -28,17 +32,22 @@ from ensemblectl.saving.columns import (
     declare_table,
     describe_column,
     find_datatype,
-    identify_null,
     merge_shapes,
     to_typed_column,
 )
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.records.examples import make_json_example
+from ensemblectl.saving.records.plain_results import to_tensor
+from ensemblectl.saving.records.value_types import identify_null
 
 UNLIMITED = 2**24
 """The largest length of a text or of an axis that a manifest can declare. `serving.maxBodyMib` is then the limit."""
 TENSOR_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 
 _ANY_FILE = "application/octet-stream"
+_CONTAINERS = (Mapping, list, tuple, set, np.ndarray)
+_MAX_JSON_BYTES = 2**22
+"""The limit of one nested value. Its Python objects may take thirty times as much memory."""
 _MAX_UNUSUAL_ROWS = 48
 _LONG_VALUE = 64
 """Shorter texts and tensors are far below every limit."""
@@ -84,8 +93,11 @@ def can_hold_null(dtype: Any) -> bool:
     return not (isinstance(dtype, np.dtype) and dtype.kind in "biu")
 
 
-def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
+def read_sample(data: Any, max_records: int, *, needs_tensors: bool = False) -> tuple[Sample, Record]:
     """Return up to so many records, the unusual ones first, and their layout.
+
+    Args:
+        needs_tensors: Whether some member has no function, so that each list that can be a tensor is one.
 
     Raises:
         SaveError: `data` is not a table, or holds values that clients cannot send.
@@ -95,7 +107,7 @@ def read_sample(data: Any, max_records: int) -> tuple[Sample, Record]:
     if frame.empty or not frame.columns.is_unique:
         raise SaveError("data: expected at least one record, and distinct names of columns")
     sample = _take_rows(data, frame, _choose_rows(frame, max_records))
-    return sample, _describe_record(sample.frame, sample.records, is_frame)
+    return sample, _describe_record(sample.frame, sample.records, is_frame, needs_tensors)
 
 
 def take_sample(data: Any, rows: Sequence[int]) -> Sample:
@@ -110,16 +122,18 @@ def _take_rows(data: Any, whole: Any, rows: Sequence[int]) -> Sample:
     return Sample(frame, [dict.fromkeys(frame) | dict(data[row]) for row in rows], rows)
 
 
-def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bool) -> Record:
+def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bool, needs_tensors: bool) -> Record:
     columns = []
     leaves = []
     for name in frame.columns:
         values = [record[name] for record in records]
-        if any(_find_leaf_form(value) for value in values):
+        if _is_leaf(values, frame[name].dtype, needs_tensors):
             leaves.append(_describe_leaf(name, values))
             continue
         has_nan_as_null = is_frame and str(frame[name].dtype).islower()  # nullable dtypes such as Int64 give None
-        columns.append(describe_column("data", name, values, frame[name].dtype, "NaN" if has_nan_as_null else "None"))
+        has_containers = any(isinstance(value, _CONTAINERS) for value in values)
+        null: Null = "NaN" if has_nan_as_null and not has_containers else "None"
+        columns.append(describe_column("data", name, values, frame[name].dtype, null, may_mix_types=True))
         _reject_paths_as_texts(columns[-1], values)
     prefix = "record." if {column.tensor for column in columns} & set(frame.columns) else ""
     return Record(
@@ -127,6 +141,35 @@ def _describe_record(frame: Any, records: Sequence[dict[Any, Any]], is_frame: bo
         columns=assign_tensors(columns, lambda column: prefix + column.tensor),
         leaves=tuple(leaves),
     )
+
+
+def _is_leaf(values: Sequence[Any], dtype: Any, needs_tensors: bool) -> bool:
+    """Return whether a column holds files or tensors. Any other container travels as JSON."""
+    forms = set(map(_find_leaf_form, values))
+    is_arrow = isinstance(dtype, pandas.ArrowDtype) and not needs_tensors
+    if is_arrow or forms == {None, Form.BYTES}:
+        return False
+    if not forms <= {None, Form.LIST, Form.ARRAY}:
+        return True
+    if None in forms or len(forms) > 1:
+        return False
+    arrays = _list_tensors(values)
+    if not arrays:
+        return False
+    if needs_tensors or forms == {Form.ARRAY}:
+        return True
+    # A tensor would forbid a list of integers to have a fraction, and one of any length to be empty.
+    return all(array.dtype.kind == "f" and array.shape == arrays[0].shape for array in arrays)
+
+
+def _list_tensors(values: Sequence[Any]) -> list[Array]:
+    """Return the values as arrays, or nothing unless one input can hold them all."""
+    arrays = []
+    for array in map(to_tensor, values):
+        if array is None or not array.size:
+            return []
+        arrays.append(array)
+    return arrays if len({array.ndim for array in arrays}) == 1 else []
 
 
 def to_frame(data: Any) -> Any:
@@ -143,21 +186,33 @@ def to_frame(data: Any) -> Any:
     series = {}
     for name in dict.fromkeys(name for record in data for name in record):
         values = [record.get(name) for record in data]
-        has_leaves = any(_find_leaf_form(value) for value in values)
-        series[name] = np.fromiter(values, object) if has_leaves else pandas.Series(values)
+        series[name] = _to_series(values)
     return pandas.DataFrame(series)
+
+
+def _to_series(values: list[Any]) -> Any:
+    if any(_find_leaf_form(value) or isinstance(value, _CONTAINERS) for value in values):
+        return np.fromiter(values, object)
+    series = pandas.Series(values)
+    has_identifiers = any(isinstance(value, int) and abs(value) >= INTEGER_LIMITS["FP64"] for value in values)
+    is_rounded = has_identifiers and series.dtype.kind == "f"  # a null makes them floats
+    return np.fromiter(values, object) if is_rounded else series
 
 
 def _choose_rows(frame: Any, count: int) -> list[int]:
     """Return a complete record, then those that most often expose a fault, and then evenly spaced ones."""
-    is_null = frame.isna().to_numpy()
+    is_null = frame.isna().to_numpy(bool)
     unusual = [int(is_null.sum(axis=1).argmin()), *is_null.argmax(axis=0)[is_null.any(axis=0)].tolist()]
-    for _, series in frame.select_dtypes("number").items():
+    for _, series in frame.items():
+        if series.dtype.kind not in "iuf":
+            continue
         numbers = series.to_numpy(np.float64, na_value=np.nan)
         if not np.isnan(numbers).all():
             unusual += [int(np.nanargmin(numbers)), int(np.nanargmax(numbers))]
     # The longest text or tensor of a column sets its limit, so it comes before the others.
-    for _, series in frame.select_dtypes(["object", "string"]).items():
+    for _, series in frame.items():
+        if not pandas.api.types.is_string_dtype(series.dtype):  # which includes `object`
+            continue
         sizes = np.fromiter(map(_measure_value, series), np.int64, len(series))
         if sizes.max() > _LONG_VALUE:
             unusual.insert(1, int(sizes.argmax()))
@@ -166,8 +221,8 @@ def _choose_rows(frame: Any, count: int) -> list[int]:
 
 
 def _measure_value(value: object) -> int:
-    """Return the length of a text, or of the longest axis of a tensor."""
-    return len(value) if isinstance(value, str) else max(getattr(value, "shape", ()), default=0)
+    """Return the length of a text or a list, or of the longest axis of a tensor."""
+    return len(value) if isinstance(value, str | list) else max(getattr(value, "shape", ()), default=0)
 
 
 def _find_leaf_form(value: object) -> Form | None:
@@ -207,9 +262,13 @@ def _get_suffix(path: PurePath) -> str:
 
 def _reject_paths_as_texts(column: Column, values: Sequence[Any]) -> None:
     """A function that opened such a text would let a client read the server's files."""
-    texts = [value for value in values if isinstance(value, str)]
-    with suppress(OSError):  # a long text is no name of a file
-        if texts and all(Path(text).is_file() for text in texts):
+    texts_by_keys: dict[tuple[str, ...], list[str]] = {}
+    parsed = list(values) if column.value_type is None else [json.loads(dump_json(value)) for value in values]
+    for path, value in list_json_leaves(parsed):
+        if isinstance(value, str):
+            texts_by_keys.setdefault(tuple(key for key in path if isinstance(key, str)), []).append(value)
+    for texts in texts_by_keys.values():
+        if all(map(os.path.isfile, texts)):  # `Path.is_file` raises for a name that is too long
             raise SaveError(
                 f"data: column '{column.name}' holds the names of files as strings; make each a pathlib.Path, so that "
                 "clients send the file"
@@ -249,6 +308,9 @@ def _declare_tables(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]
         arrays = [sample.frame[floats].to_numpy(np.float64, na_value=np.nan) for sample in samples if floats]
         typed = list(map(to_typed_column, columns))
         fields = declare_table(columns[0].tensor, typed, UNLIMITED) | declare_infinity(arrays)
+        if columns[0].value_type is not None:
+            examples = tuple(make_json_example(column.value_type) for column in columns)
+            fields |= {"encoding": "JSON", "maxBytes": _MAX_JSON_BYTES, "examples": examples, "publicExamples": True}
         if index > 0 and not layout.leaves:  # the first input takes the remaining positions
             fields["positions"] = tuple(layout.names.index(column.name) for column in columns)
         specs.append(ItemSpec(**fields))
@@ -266,7 +328,7 @@ def _allow_fractions(column: Column, samples: Sequence[Sample]) -> Column:
 
 def add_category_examples(spec: ItemSpec, samples: Sequence[Sample]) -> ItemSpec:
     """Give each Text column its commonest category as an example, since a fitted encoder rejects a synthetic text."""
-    if ColumnType.TEXT not in (spec.column_types or ()):
+    if spec.is_json or ColumnType.TEXT not in (spec.column_types or ()):
         return spec
     records = [{str(name): value for name, value in record.items()} for sample in samples for record in sample.records]
     examples = []
@@ -301,4 +363,6 @@ def encode_texts(values: Array) -> Array:
 
 def list_free_texts(layout: Record) -> list[Column]:
     """Return the columns that may hold any text."""
-    return [column for column in layout.columns if column.type is ColumnType.TEXT and column.dtype != "category"]
+    texts = [column for column in layout.columns if column.type is ColumnType.TEXT]
+    strings = [column for column in texts if column.value_type is None]
+    return [column for column in strings if column.dtype != "category"]

@@ -19,12 +19,13 @@ from ensemblectl.saving.arguments import (
     stretch_rows,
 )
 from ensemblectl.saving.members import find_max_length, predict_tensors
-from ensemblectl.saving.outputs import MemberOutputs, declare_outputs, declare_results
+from ensemblectl.saving.outputs import MemberOutputs, declare_outputs
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import Probes
 from ensemblectl.saving.sample import add_category_examples, declare_record
 from ensemblectl.saving.unbatched.arrangement import arrange_runs
 from ensemblectl.saving.unbatched.limits import allow_any_count
+from ensemblectl.saving.widening.results import declare_results
 
 
 @dataclass(frozen=True)
@@ -117,7 +118,8 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
     outputs, output_layouts = declare_outputs(members, is_shared=definition.combine is None)
 
     ensemble = _build_layout(plain, record, arguments, members, output_layouts, packs_rows)
-    results = declare_results([result for run in runs for result in run.results]) if definition.combine else None
+    plain_results = [result for run in runs for result in run.results]
+    results = declare_results(plain_results, probes.results) if definition.combine else None
     items = _declare_items(record, plain_runs, probes)
     if results is not None and arrangement.has_any_counts:
         results = list(map(allow_any_count, results))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import zipfile
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, FunctionLayout, MemberLayout
 from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.records import Items, select_arguments
+from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result, split_result
 from ensemble_runtime.functions.results import read_results
 from ensemble_runtime.functions.selection import ColumnCopy
 from ensemble_runtime.functions.structures import flatten_arguments, pad_rows, serialize, to_array
@@ -36,6 +38,8 @@ from ensemble_runtime.transforms.base import (
     take_row,
 )
 from ensemble_runtime.transforms.chain import count_rows
+
+logger = logging.getLogger(__name__)
 
 _SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
 _MAX_KEPT_RECORDS = 1024
@@ -65,6 +69,7 @@ class _Functions(Transform[FunctionsOptions]):
         self._copies = [ColumnCopy.find(self.layout.record, function) for function in self.layout.functions]
         self._row_specs = {spec.name: spec for spec in context.parts.inputs}
         self._classes = objects.get(CLASSES_KEY, ())
+        self._has_dropped_results = False
         self._lock = threading.Lock()
         """Code from a notebook has never run in several threads, and a fast tokenizer cannot."""
         missing = [member.member for member in self.layout.members if member.member not in context.members]
@@ -119,19 +124,33 @@ class _Functions(Transform[FunctionsOptions]):
             by_member[member.name] = decode_value(
                 member.output.allow_classes(self._classes), take_row(tensors, 0) if member.wraps_output else tensors
             )
-        named = name_results(self._call("combine", self._combine, by_member, self._make_argument(items)))
+        return self._encode_result(self._call("combine", self._combine, by_member, self._make_argument(items)), items)
+
+    def _encode_result(self, result: Any, items: Items) -> dict[str, Array]:
+        specs = self.context.items.outputs
+        named = {specs[0].name: result} if is_whole_result(specs) else name_results(result)
+        if len(named) > len(specs) and not self._has_dropped_results:
+            self._has_dropped_results = True
+            logger.warning("function 'combine' returned keys that are not outputs, and are dropped; %s", _SAVE_AGAIN)
         results = {}
-        for spec in self.context.items.outputs:
+        for spec in specs:
             if spec.name not in named:
                 raise TransformError(f"function 'combine' returned no '{spec.name}', unlike for the sample")
             value = named[spec.name]
+            if spec.is_json:
+                by_record = split_result(value, items.count, spec.name) if self.layout.takes_frames else [value]
+                results[spec.name] = encode_json_results(by_record)
+                continue
             results[spec.name] = _convert_result(
                 list(value) if _has_arrays_as_cells(value) else value, spec, self.layout
             )
         return results
 
     def _make_argument(self, items: Items) -> Any:
-        return items.make_frame() if self.layout.takes_frames else items.make_record()
+        try:
+            return items.make_frame() if self.layout.takes_frames else items.make_record()
+        except ValueError as error:  # the gateway does not check the values within JSON
+            raise InvalidItemError(str(error)) from error
 
     def _call(self, name: str, function: Callable[..., Any], *arguments: Any, is_reading_item: bool = False) -> Any:
         try:
@@ -169,6 +188,10 @@ def _convert_result(value: Any, spec: ItemSpec, layout: EnsembleLayout) -> Array
         has_all_axes = values.ndim == 1 + len(spec.shape)
         return np.zeros(values.shape if has_all_axes else (1, *(max(size, 0) for size in spec.shape)), dtype)
     _check_shape("function 'combine'", values.shape[1:], spec)
+    allowed_kinds = "O" if spec.text else "biuf" if spec.datatype.fractions else "biu"
+    if values.dtype.kind not in allowed_kinds:
+        message = f"function 'combine' returned '{spec.name}' as {values.dtype}, which {spec.datatype} cannot hold"
+        raise TransformError(f"{message}; {_SAVE_AGAIN}")
     return values
 
 

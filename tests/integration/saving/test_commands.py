@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import shutil
 import subprocess
 import sys
-import time
-from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -29,14 +26,13 @@ import ensemblectl
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 from ensemblectl.cli.main import app
-from ensemblectl.local.serving import find_free_port
 from ensemblectl.local.training.requirements import merge_versions
 from ensemblectl.local.training.selection import list_trained_models
 from ensemblectl.manifest_file import read_manifest
 from support.browser import Browser, find_chromium
 from support.fixed_profiles import add_fixed_profiles
 from support.fixed_timings import add_fixed_timings
-from support.saving import make_customers, read_spec, softmax, write_photos
+from support.saving import make_customers, read_spec, serve, softmax, write_photos
 
 BAD_DATA = 65
 TRAINING, TRAINING_LABELS = make_customers(400)
@@ -106,23 +102,6 @@ def fix_profiles(name):
     manifest = Path(shutil.copy(f"{name}/ensemble.yaml", f"{name}/profiled.yaml"))
     add_fixed_profiles(manifest)
     return manifest
-
-
-@contextmanager
-def serve(manifest):
-    """Run `up`, and yield its URL and the curl commands that it suggests."""
-    port = find_free_port("127.0.0.1")
-    log = manifest.with_suffix(".log")
-    command = [sys.executable, "-m", "ensemblectl", "up", manifest, "--port", str(port)]
-    with log.open("w") as file, subprocess.Popen(command, stdout=file, stderr=file) as server:
-        try:
-            while "ensemblectl predict" not in log.read_text():
-                assert server.poll() is None, log.read_text()
-                time.sleep(0.05)
-            lines = log.read_text().splitlines()
-            yield f"http://127.0.0.1:{port}", [shlex.split(line) for line in lines if line.startswith("  curl")]
-        finally:
-            server.terminate()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -100,7 +100,10 @@ def test_batched_functions_that_depend_on_other_rows_are_rejected(tmp_path, func
         ({"data": np.ones((2, 2))}, "expected a pandas DataFrame or a list of records"),
         ({"data": []}, "at least one record"),
         ({"data": [{"x": 1.0, "photo": __file__}]}, "make each a pathlib.Path"),
-        ({"data": [{"x": 1.0}, {"x": "one"}]}, "mixes the types"),
+        ({"data": [{"x": 1.0}, {"x": pd.Timestamp(0)}]}, "mixes the types"),
+        ({"data": [{"x": 1.0, "pages": [{"scan": __file__}]}]}, "make each a pathlib.Path"),
+        ({"data": [{"x": 1.0, "order": {"lock": threading.Lock()}}]}, "'order'.lock holds a lock"),
+        ({"combine": lambda outputs, _: {"model": MODEL}}, "got a LinearRegression"),
     ],
 )
 def test_error_names_the_cause(tmp_path, options, cause):

@@ -25,6 +25,7 @@ from ensemble_runtime.functions.layout import EnsembleLayout
 from ensemble_runtime.functions.records import Items
 from ensemblectl.saving import prober, remedies
 from ensemblectl.saving.check import VerificationError
+from support.saving import read_spec
 
 MODEL = LinearRegression().fit([[0.0], [1.0]], [0.0, 2.0])
 NUMBERS = pd.DataFrame({"x": [1.0, 2.0, 4.0]})
@@ -87,20 +88,30 @@ def test_only_the_output_for_records_of_data_reaches_the_user(tmp_path, capsys, 
     assert "synthetic" not in caplog.messages
 
 
-def test_result_of_another_structure_for_a_longer_tensor_is_a_warning(tmp_path):
-    def summarize(outputs, record):
-        return {"sum": outputs["m"][0]} | ({"is_long": True} if len(record["x"]) > 3 else {})
-
-    report = save(tmp_path, lambda record: record["x"][None, :1], [{"x": np.ones(3)}], summarize)
-    assert [warning for warning in report.warnings if "another size" in warning and "same keys" in warning]
+def add_axis_if_large(rows):
+    """No rule can combine its outputs, which differ in their number of axes."""
+    return rows if rows.max() > 5 else rows[:, 0]
 
 
-def test_result_of_another_structure_for_a_missing_value_is_a_warning(tmp_path):
+def test_output_of_another_structure_for_a_longer_tensor_is_a_warning(tmp_path):
+    report = save(
+        tmp_path, lambda record: np.array([[record["x"].sum()]]), [{"x": np.ones(3)}], model=add_axis_if_large
+    )
+    assert [warning for warning in report.warnings if "another size" in warning and "member 'm'" in warning]
+
+
+def test_output_of_another_structure_for_a_missing_value_is_a_warning(tmp_path):
+    report = save(tmp_path, lambda record: np.nan_to_num([[record["x"]]], nan=9), NUMBERS, model=add_axis_if_large)
+    assert [warning for warning in report.warnings if "missing values" in warning and "member 'm'" in warning]
+
+
+def test_result_of_another_structure_for_a_missing_value_is_json(tmp_path):
     def summarize(outputs, record):
         return {"sum": outputs["m"][0]} | ({"is_missing": True} if np.isnan(record["x"]) else {})
 
     report = save(tmp_path, fill_number, NUMBERS, summarize)
-    assert [warning for warning in report.warnings if "missing values" in warning and "same keys" in warning]
+    (output,) = read_spec(report.manifest)["transforms"][0]["options"]["outputs"]
+    assert (output["name"], output["encoding"]) == ("prediction", "JSON")
 
 
 def test_synthetic_record_that_the_server_does_not_reproduce_is_a_warning(tmp_path):

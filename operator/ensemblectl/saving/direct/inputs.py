@@ -22,6 +22,9 @@ def declare_inputs(signature: Signature, outputs: Sequence[TensorSpec]) -> list[
     Raises:
         TransformNeededError: They would reject requests that the transform accepts.
     """
+    for spec in signature.record:
+        if spec.is_json:
+            raise TransformNeededError(f"no column type holds the values of {format_names(spec.columns or ())}")
     if not signature.layout.record.leaves:
         inputs = [_declare_table(spec, signature.inputs) for spec in signature.record]
         _check_capacity(inputs, outputs, len(signature.members))

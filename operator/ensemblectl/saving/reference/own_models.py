@@ -9,14 +9,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_differences, measure_scale
-from ensemble_runtime.compare.tolerances import COMPILED_HALF, TF32, is_reduced_precision
-from ensemble_runtime.transforms.base import Array, take_row
+from ensemble_runtime.compare.tolerances import COMPILED_HALF, FP32, TF32, is_reduced_precision
+from ensemble_runtime.transforms.base import Array, Tensors, take_row
 from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.verification.comparison import PairedValues
 from ensemblectl.messages import format_names
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.equality import is_same_output
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.plain import Flat, PlainEnsemble, Result, Run
+from ensemblectl.saving.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.records.plain_results import is_json_result
 from ensemblectl.saving.rules import RuleSetup
 from ensemblectl.saving.signature import Signature
 
@@ -209,19 +211,23 @@ def measure_drift(
     return largest
 
 
-def _compute_results(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, run: Run) -> list[Result]:
+def _compute_results(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, run: Run) -> Sequence[Tensors]:
     if rule is None:
         return plain.combine(run.sample, run.outputs)
     combined = rule.compute_results(signature.members, run.outputs)
     return [take_row(combined, row) for row in range(count_rows(combined))]
 
 
-def _measure_result_differences(stored: Result, own: Result) -> dict[str, float]:
+def _measure_result_differences(stored: Tensors, own: Tensors) -> dict[str, float]:
     """Return the absolute difference of each result. It is infinite for another label or shape."""
     differences = {}
     for name, values in stored.items():
         if name not in own or np.shape(own[name]) != np.shape(values):
             differences[name] = np.inf
+            continue
+        if is_json_result(values) and is_json_result(own[name]):
+            paired = PairedValues(name, [0], [own[name]], [values], is_json=True)
+            differences[name] = paired.compare(FP32).largest_difference
             continue
         errors = measure_differences(np.atleast_1d(own[name]), np.atleast_1d(values))
         has_other_labels = np.asarray(values).dtype.kind != "f" and errors.any()

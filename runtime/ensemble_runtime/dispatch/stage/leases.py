@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -106,6 +106,7 @@ class ItemLease:
         self.rows = items
         """The number of items."""
         self.shapes = shapes
+        self._padded_shapes = shapes
         self.size = sum(sizes)
         self.progress = 0.0
         """The fraction of the rows that have been predicted and merged."""
@@ -118,12 +119,21 @@ class ItemLease:
         self.is_released = False
         self._signature = signature
         self._is_batched = is_batched
+        self._item_shapes: Mapping[str, Sequence[tuple[int, ...]]] = {}
         self._inputs: list[Array] = []
         for spec, shape, size in zip(signature.inputs, shapes, sizes, strict=True):
             if shape is not None and spec.is_unpadded:
                 self._inputs.append(np.empty(items * math.prod(shape), object))
             else:
                 self._inputs.append(np.empty(size, np.uint8))
+
+    def set_item_shapes(self, shapes: Mapping[str, Sequence[tuple[int, ...]]]) -> None:
+        """Declare some inputs as padded, with the shape of each item. Each item is then a task, without the padding."""
+        self._item_shapes = shapes
+        self.task_items = 1
+        # Only requests with equal `shapes` are merged.
+        pairs = zip(self._signature.inputs, self.shapes, strict=True)
+        self.shapes = [shapes[spec.name][0] if spec.name in shapes else shape for spec, shape in pairs]
 
     def make_merged(self, items: int) -> ItemLease:
         """Return a lease for the results of several requests like this one. It has no inputs."""
@@ -156,9 +166,17 @@ class ItemLease:
 
     def list_task_inputs(self) -> list[Tensors]:
         """Return views of the inputs: for each item, or with a batch axis for each slice of `task_items`."""
+        tasks = self._split_inputs()
+        for name, shapes in self._item_shapes.items():
+            for item, shape in enumerate(shapes):
+                corner: Any = (..., *map(slice, shape))
+                tasks[item] = {**tasks[item], name: np.ascontiguousarray(tasks[item][name][corner])}
+        return tasks
+
+    def _split_inputs(self) -> list[Tensors]:
         tensors = {}
         files = {}
-        for spec, shape, data in zip(self._signature.inputs, self.shapes, self._inputs, strict=True):
+        for spec, shape, data in zip(self._signature.inputs, self._padded_shapes, self._inputs, strict=True):
             if shape is None:
                 files[spec.name] = list(_split_files(data))
             else:

@@ -16,9 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.transforms.spec import can_return_members
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.config.transforms.spec import can_return_members, is_batched
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import bad_request, payload_too_large
+from ensemble_runtime.gateway.items.json_columns import JsonColumnReader
+from ensemble_runtime.gateway.items.ragged import pad_field
 from ensemble_runtime.gateway.protocol.columns import Field
 from ensemble_runtime.gateway.protocol.decoder import FieldDecoder
 from ensemble_runtime.gateway.protocol.parser import (
@@ -63,6 +66,9 @@ class ItemParser(RequestParser):
         value_specs = [signature.inputs[index] for index in self._value_inputs]
         self._value_decoder = FieldDecoder(value_specs, max_rows, *self._record_settings)
         self.accepts_files = bool(self._file_inputs)
+        self._ragged_specs = _list_ragged_inputs(config)
+        if any(spec.is_json for spec in signature.inputs):
+            self._layouts = JsonColumnReader(signature.inputs, max_rows)
 
     def parse_file(self, size: int, query: Mapping[str, str], is_v1: bool) -> InferRequest:
         """Build the request for a body that is one file of `size` bytes, with its parameters in the URL's query.
@@ -159,6 +165,18 @@ class ItemParser(RequestParser):
     # V1 tensors.
 
     def _map_fields(self, fields: Mapping[str, Field]) -> InferRequest:
+        item_shapes = {}
+        for spec in self._ragged_specs:
+            is_given = spec.name in fields and fields[spec.name].shape[0] <= self._max_rows
+            padded = pad_field(fields[spec.name], spec) if is_given else None
+            if padded is not None:
+                padded_field, item_shapes[spec.name] = padded
+                fields = {**fields, spec.name: padded_field}
+        request = self._map_padded_fields(fields)
+        request.item_shapes = item_shapes or None
+        return request
+
+    def _map_padded_fields(self, fields: Mapping[str, Field]) -> InferRequest:
         if self._file_inputs and len(self._specs) == 1 and fields.keys() == {BASE64_KEY}:
             fields = {self._specs[0].name: fields[BASE64_KEY]}
         has_files = any(_is_base64(fields[name]) for name in self._file_inputs if name in fields)
@@ -216,6 +234,17 @@ class ItemParser(RequestParser):
             if choice.region_slice and choice.name in self._file_outputs:
                 raise bad_request(f"outputs: '{choice.name}' is a file, which cannot be returned in shared memory")
         return choices
+
+
+def _list_ragged_inputs(config: RuntimeConfig) -> list[TensorSpec]:
+    """Return the inputs of a saved ensemble that may have another shape in each record of a request."""
+    transforms = config.transforms or ()
+    signature = config.request_signature
+    can_join_results = not is_batched(transforms) or all(spec.fixed for spec in signature.outputs)
+    if not transforms or transforms[0].type != FunctionsOptions.type_name or not can_join_results:
+        return []
+    tensors = [spec for spec in signature.inputs if not spec.media_types]
+    return [spec for spec in tensors if not spec.fixed]
 
 
 def _is_base64(field: Field) -> bool:

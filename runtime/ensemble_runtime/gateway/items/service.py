@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import prod
-from typing import Any
+from typing import Any, cast
 
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.gateway.errors import RequestError
@@ -57,8 +57,10 @@ class ItemService(InferenceService):
             sizes[index] = _measure_texts(request, index)
         pipeline: Any = self.pipeline
         try:
-            lease: Lease = pipeline.lease(request.rows, shapes, sizes)
-            return lease
+            lease = pipeline.lease(request.rows, shapes, sizes)
+            if request.item_shapes is not None:
+                lease.set_item_shapes(request.item_shapes)
+            return cast(Lease, lease)
         except OverloadedError as error:
             self._overload = error.with_traceback(None)  # its frames hold the request
             return None
