@@ -34,7 +34,8 @@ def list_usable_builds(placement: Placement, installed: tuple[CudaBuild, ...]) -
     """Return the builds that an ensemble's pods may get. `installed` is empty if GPUs are not matched with images."""
     has_own_image = placement.image is not None
     available = BUILDS if has_own_image and installed else installed
-    return tuple(build for build in available if build.image == placement.image_variant) or installed
+    selected = tuple(build for build in available if build.image == placement.image_variant)
+    return selected or installed
 
 
 def explain_unsupported_gpu(
