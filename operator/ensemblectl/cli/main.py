@@ -1237,7 +1237,7 @@ def push(
         str | None,
         typer.Option(
             metavar="REF",
-            help="Build an image with the versions of training, and push it to this repository.",
+            help="Build an image with the versions of training, check it, and push it to this repository.",
             rich_help_panel=_IMAGE,
         ),
     ] = None,
@@ -1269,7 +1269,8 @@ def push(
     variant: Annotated[
         ImageVariant | None,
         typer.Option(
-            help="The runtime image whose packages to include. Default: the smallest that fits.", rich_help_panel=_IMAGE
+            help="The runtime image whose packages to include, or that --image is like. Default: from the pins.",
+            rich_help_panel=_IMAGE,
         ),
     ] = None,
 ) -> None:

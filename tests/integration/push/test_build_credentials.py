@@ -17,9 +17,10 @@ from pathlib import Path
 import pytest
 
 from ensemblectl.choices import ImageBuilder
-from ensemblectl.push.images.builder import _build_image
+from ensemblectl.push.images.builder import build_image
 from ensemblectl.push.images.context import render_context
 from ensemblectl.push.images.needs import Needs
+from ensemblectl.push.images.packages import choose_versions
 from support.doc_examples import ROOT
 from support.sources import basic, scripted_server, sha256
 from support.stores import find_program
@@ -107,10 +108,11 @@ def build_extras(*options: str) -> subprocess.CompletedProcess[str]:
 
 def test_push(storage: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setenv("PIP_INDEX_URL", MIRROR)
-    context = render_context(Needs({}, {}, frozenset(), "onnx", False, frozenset()), "onnx", BASE)
+    needs = Needs({}, {}, frozenset(), "onnx", False, frozenset(), {})
+    context = render_context(needs, choose_versions(needs, "onnx"), "onnx", BASE)
     # The project's own files take long to copy, and its real scripts need Python.
     files = {name: content for name, content in context.items() if not name.startswith("project/")}
-    _build_image(ImageBuilder.BUILDAH, files | {"project/scripts/unused": b""}, "localhost/built", "linux/amd64")
+    build_image(ImageBuilder.BUILDAH, files | {"project/scripts/unused": b""}, "localhost/built", "linux/amd64")
     assert_only_used(capfd.readouterr().err, storage, MIRROR)
 
 

@@ -14,12 +14,17 @@ from typer.testing import CliRunner
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.manifests.settings import PodSettings
+from ensemble_runtime.config.gpu_support import BUILDS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.filesystems import StorageError
+from ensemblectl.choices import ImageVariant
 from ensemblectl.cli.commands import push
 from ensemblectl.cli.main import app
-from ensemblectl.push.images.context import COMMON_EXTRAS, hash_context, write_context
+from ensemblectl.push.images import context as contexts
+from ensemblectl.push.images.context import extract_shared_context, hash_context, write_context
 from ensemblectl.push.images.needs import read_data_file, read_image_versions
+from ensemblectl.push.images.packages import COMMON_EXTRAS
 from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
 from support.doc_examples import ROOT
 from support.main_job import run
@@ -31,6 +36,10 @@ PROGRAM = {"format": "Python", "allowCode": True, "className": "Model"}
 
 def pickled(*pins: str) -> dict[str, Any]:
     return {"format": "SKLearn", "allowPickle": True, "trainedWith": list(pins)}
+
+
+def program(*pins: str) -> dict[str, Any]:
+    return PROGRAM | {"trainedWith": list(pins)}
 
 
 def write_manifest(folder: Path, *models: dict[str, Any], **fields: Any) -> tuple[dict[str, Any], EnsembleSpec]:
@@ -78,13 +87,14 @@ def test_version_in_the_file_stops_the_push_before_the_upload(tmp_path: Path, mo
         ([{"format": "AutoGluon", "allowPickle": True}], "s3://a", "extra 'autogluon'"),
         ([pickled("cloudpickle==3.0", "python==3.13")], "s3://a", "python 3.13.*python 3.11"),
         ([PROGRAM | {"trainedWith": ["jellyfish==1.3.0"]}], "s3://a", "needs jellyfish"),
+        ([program("torch==2.8.0")], "s3://a", "needs torch"),
         ([pickled("scikit-learn==1.5.2"), pickled("scikit-learn==1.6.1")], "s3://a", "^push: .*same version"),
         ([pickled("imbalanced-learn==0.12") | {"allowPickle": False}], "s3://a", "allowPickle"),
     ],
 )
 def test_unsuitable_image_is_rejected(tmp_path: Path, models: list[Any], destination: str, message: str) -> None:
     with pytest.raises(ModelInvalidError, match=message):
-        pin_environment(*write_manifest(tmp_path, *models), destination, ImageOptions(), dry_run=False)
+        pin_environment(*write_manifest(tmp_path, *models), destination, ImageOptions(), {}, dry_run=False)
 
 
 @pytest.mark.parametrize("destination", ["s3://a", "az://a", "oci://example.com/a"])
@@ -94,7 +104,7 @@ def test_suitable_runtime_image_is_kept(tmp_path: Path, destination: str) -> Non
     waived = pickled("scikit-learn==1.5.2") | {"requireVersions": False}
     document, spec = write_manifest(tmp_path, fitting, waived, *others, ONNX | {"uri": "hf://a/b/c.onnx"})
 
-    pin_environment(document, spec, destination, ImageOptions(), dry_run=False)
+    pin_environment(document, spec, destination, ImageOptions(), {}, dry_run=False)
 
     assert "placement" not in document["spec"]
     strictness = [member["model"].get("requireVersions") for member in document["spec"]["members"]]
@@ -106,7 +116,7 @@ def test_existing_image_is_checked_by_its_pods(tmp_path: Path, option: str | Non
     placement = {"image": "example.com/a", "spot": "Never"}
     document, spec = write_manifest(tmp_path, pickled("scikit-learn==1.5.2"), placement=placement)
 
-    pin_environment(document, spec, "gs://a", ImageOptions(image=option), dry_run=False)
+    pin_environment(document, spec, "gs://a", ImageOptions(image=option), {}, dry_run=False)
 
     assert document["spec"]["placement"] == {"image": expected, "spot": "Never"}
     assert document["spec"]["members"][0]["model"]["requireVersions"]
@@ -133,6 +143,81 @@ def test_context_has_the_versions_and_the_project(
     assert all(text in requirements for text in present) and absent not in requirements
     script = "import ensemble_runtime, importlib.metadata as m; print(m.entry_points(group='ensembles.backends').names)"
     assert "SKLearn" in run(sys.executable, "-S", "-c", script, cwd=context / "project").stdout
+
+
+@pytest.mark.parametrize("variant", ["full", "cuda12"])
+def test_function_with_torch_gets_the_image_of_the_chart_that_has_it(tmp_path: Path, variant: str) -> None:
+    document, spec = write_manifest(tmp_path, program(f"torch=={read_image_versions(variant)['torch']}"))
+
+    pin_environment(document, spec, "s3://a", ImageOptions(), {}, dry_run=False)
+
+    assert document["spec"]["placement"] == {"imageVariant": variant}
+    pushed = load_manifest(yaml.safe_dump(document), folder="/").ensemble
+    settings = PodSettings("onnx", "full", gpu_images={build: build.image for build in BUILDS})
+    assert settings.image(pushed, devices=[]) == variant
+
+
+def render(folder: Path, *models: dict[str, Any], variant: ImageVariant | None = None) -> dict[str, bytes]:
+    """Return a build context without the project's files, which take long to copy."""
+    context = folder / "context"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(contexts, "_read_project", dict)
+        export_context(write_manifest(folder, *models)[1], "s3://a", ImageOptions(variant=variant), context)
+    return {str(path.relative_to(context)): path.read_bytes() for path in context.rglob("*") if path.is_file()}
+
+
+def list_requested(context: dict[str, bytes], text: str) -> list[str]:
+    return [line for line in context["requirements.in"].decode().splitlines() if text in line]
+
+
+@pytest.mark.parametrize(("torch", "limit"), [("2.8.0", "<1.27"), ("2.10.0", "<1.27"), ("2.11.0", ">=1.30")])
+def test_pinned_torch_is_exact_and_decides_the_cuda(tmp_path: Path, torch: str, limit: str) -> None:
+    context = render(tmp_path, ONNX, program(f"torch=={torch}", "nvidia-cudnn-cu12==9.1"))
+
+    assert list_requested(context, "torch") == [f"torch=={torch}", "torchvision"]
+    (onnxruntime,) = list_requested(context, "cudnn")
+    assert onnxruntime.startswith("onnxruntime-gpu") and limit in onnxruntime
+
+
+def test_variant_with_another_cuda_than_torch_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ModelInvalidError, match="got 'full', expected 'cuda12'"):
+        render(tmp_path, program("torch==2.10.0"), variant=ImageVariant.FULL)
+
+
+def test_opencv_becomes_one_headless_package(tmp_path: Path) -> None:
+    pins = ("opencv-contrib-python==4.13.0.92", "opencv-python==5.0.0.93", "opencv-python-headless==5.0.0.93")
+    assert list_requested(render(tmp_path, program(*pins)), "opencv") == ["opencv-contrib-python-headless==4.13.0.92"]
+
+
+def test_only_code_may_build_packages(tmp_path: Path) -> None:
+    assert b":all:" not in render(tmp_path, program("jieba==0.42.1"))["only-binary.txt"]
+    assert b":all:" in render(tmp_path, pickled("jieba==0.42.1"))["only-binary.txt"]
+
+
+def test_local_package_is_never_requested_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    installed = tmp_path / "site-packages" / "team_code-1.0.dist-info"
+    installed.mkdir(parents=True)
+    (installed / "METADATA").write_text("Name: team-code\nVersion: 1.0\n")
+    (installed / "direct_url.json").write_text('{"url": "file:///team", "dir_info": {}}')
+    monkeypatch.syspath_prepend(installed.parent)
+    with pytest.raises(ModelInvalidError, match=r"team-code.*from a path"):
+        render(tmp_path, program("team-code==1.0"))
+
+    wheel = "packages/team_code-1.0-py3-none-any.whl"
+    (tmp_path / "packages").mkdir()
+    (tmp_path / wheel).write_bytes(b"content")
+    context = render(tmp_path, program("team-code==1.0"))
+    assert list_requested(context, "team") == [f"./{wheel}"] and context[wheel] == b"content"
+    with pytest.raises(ModelInvalidError, match=r"local packages team-code.*--build-image"):
+        pin_environment(*write_manifest(tmp_path, PROGRAM), "s3://a", ImageOptions(), {}, dry_run=False)
+
+
+def test_shared_layers_have_torch_and_depend_on_no_other_pin(tmp_path: Path) -> None:
+    first = extract_shared_context(render(tmp_path, ONNX, program("torch==2.9.1", "jieba==0.42.1", "numpy==2.0.2")))
+    second = extract_shared_context(render(tmp_path, ONNX, program("torch==2.9.1", "scikit-learn==1.6.1")))
+
+    assert first == second and b"torch==2.9.1" in first["shared/requirements.in"]
+    assert b"project" not in first["Dockerfile"]
 
 
 def test_context_replaces_only_an_earlier_context(tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
         warn_if_password_expires(destination, has_secret=secret is not None)
     if dry_run:
         _list_files(bundles)
-    pin_environment(document, spec, destination, images, dry_run=dry_run)
+    pin_environment(document, spec, destination, images, bundles, dry_run=dry_run)
     if dry_run:
         return
 
@@ -95,8 +95,10 @@ def _check_image_options(images: ImageOptions, *, dry_run: bool) -> None:
         raise typer.BadParameter("--build-context uploads nothing; remove --dry-run")
     if (images.builder or images.platform) and not images.build_image:
         raise typer.BadParameter("--builder and --platform need --build-image")
-    if (images.base_image or images.variant) and not (images.build_image or images.build_context):
-        raise typer.BadParameter("--base-image and --variant need --build-image or --build-context")
+    if images.base_image and not (images.build_image or images.build_context):
+        raise typer.BadParameter("--base-image needs --build-image or --build-context")
+    if images.variant and not any(modes):
+        raise typer.BadParameter("--variant needs --image, --build-image or --build-context")
     _check_references(images)
 
 

@@ -1,7 +1,8 @@
 """Builds and pushes an image with Docker, Podman or Buildah.
 
 Builds are not reproducible, so an image is tagged with the hash of its context, and built only if the registry lacks
-that tag. A retrained ensemble thus keeps its image, and can be updated in place.
+that tag. A retrained ensemble thus keeps its image, and can be updated in place. The large layers have a tag of
+their own, so that builds on other machines start from the same bytes.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,10 +20,20 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.registry_logins import REPOSITORY_PATTERN, is_plain_http
 from ensemblectl.choices import ImageBuilder
 from ensemblectl.messages import note
-from ensemblectl.push.images.context import BuildContext, hash_context, write_context
+from ensemblectl.push.images.check import warn_unchecked
+from ensemblectl.push.images.context import (
+    BuildContext,
+    extract_shared_context,
+    hash_context,
+    rebase_context,
+    write_context,
+)
 
 _PROBE_SECONDS = 30
 _STANDARD_ERROR = 2
+
+CheckImage = Callable[[ImageBuilder, str], None]
+"""Gets a local image, and raises an error if it must not be used."""
 
 
 class ImageBuildError(EnsembleError):
@@ -41,8 +52,10 @@ def parse_reference(reference: str) -> tuple[str, str | None]:
     return f"{match['host']}/{match['repository']}", match["tag"]
 
 
-def provide_image(context: BuildContext, reference: str, platform: str, builder: ImageBuilder | None) -> str:
-    """Build and push an image unless the registry has it, and return its reference by digest.
+def provide_image(
+    context: BuildContext, reference: str, platform: str, builder: ImageBuilder | None, check: CheckImage
+) -> str:
+    """Check an image, which is built and pushed unless the registry has it, and return its reference by digest.
 
     Raises:
         ImageBuildError: There is no builder, or it failed.
@@ -55,20 +68,44 @@ def provide_image(context: BuildContext, reference: str, platform: str, builder:
     tag = f"env-{hash_context(context, platform)}"
     image = f"{name}:{tag}"
 
+    candidates = [builder] if builder else list(ImageBuilder)
     digest = repository.find_image(tag)
     if digest is None:
-        builder = _find_builder([builder] if builder else list(ImageBuilder))
-        _build_image(builder, context, image, platform)
-        _push_image(builder, image)
+        builder = _find_builder(candidates)
+        shared_context = extract_shared_context(context)
+        shared_tag = f"shared-{hash_context(shared_context, platform)}"
+        shared_image = f"{name}:{shared_tag}"
+        has_shared_image = repository.find_image(shared_tag) is not None
+        if has_shared_image:
+            _transfer_image(builder, "pull", shared_image, "--platform", platform)
+        else:
+            build_image(builder, shared_context, shared_image, platform)
+        build_image(builder, rebase_context(context, shared_image), image, platform)
+        check(builder, image)
+        if not has_shared_image:
+            _transfer_image(builder, "push", shared_image)
+        _transfer_image(builder, "push", image)
         digest = repository.find_image(tag)
     else:
         note(f"the registry already has {image}")
+        _check_pushed_image(candidates, image, platform, check)
     if digest is None:
         raise ImageBuildError(f"--build-image: the registry lacks {image} after the push; check {builder}'s mirrors")
 
     if user_tag is not None and repository.find_image(user_tag) != digest:
         repository.tag_image(digest, user_tag)
     return f"{name}@{digest}"
+
+
+def _check_pushed_image(candidates: Sequence[ImageBuilder], image: str, platform: str, check: CheckImage) -> None:
+    """Check an image again, because the ensemble's code may have changed without its pins."""
+    try:
+        builder = _find_builder(candidates)
+        _transfer_image(builder, "pull", image, "--platform", platform)
+    except ImageBuildError:
+        warn_unchecked("no builder on this machine can pull it")
+        return
+    check(builder, image)
 
 
 def _find_builder(candidates: Sequence[ImageBuilder]) -> ImageBuilder:
@@ -83,7 +120,12 @@ def _find_builder(candidates: Sequence[ImageBuilder]) -> ImageBuilder:
     )
 
 
-def _build_image(builder: ImageBuilder, context: BuildContext, image: str, platform: str) -> None:
+def build_image(builder: ImageBuilder, context: BuildContext, image: str, platform: str) -> None:
+    """Build an image on this machine.
+
+    Raises:
+        ImageBuildError: The builder failed.
+    """
     options = ["--platform", platform, "--tag", image]
     if builder is ImageBuilder.BUILDAH:
         options.append("--layers")  # the others cache layers by default
@@ -92,15 +134,16 @@ def _build_image(builder: ImageBuilder, context: BuildContext, image: str, platf
     note(f"building {image} for {platform} with {builder}")
     with tempfile.TemporaryDirectory(prefix="ensemble-image-") as folder:
         write_context(context, Path(folder))
-        remedy = "see its output above; behind a mirror, set PIP_INDEX_URL and --base-image"
+        remedy = "see its output above; correct `trainedWith`, or for a mirror set PIP_INDEX_URL and --base-image"
         _run_builder([builder, "build", *options, folder], remedy)
 
 
-def _push_image(builder: ImageBuilder, image: str) -> None:
+def _transfer_image(builder: ImageBuilder, action: str, image: str, *options: str) -> None:
     host = image.partition("/")[0]
     # Docker has no such option: its daemon lists the insecure registries.
-    options = ["--tls-verify=false"] if is_plain_http(host) and builder is not ImageBuilder.DOCKER else []
-    _run_builder([builder, "push", *options, image], f"run `{builder} login {host}` as a user who may push to it")
+    if is_plain_http(host) and builder is not ImageBuilder.DOCKER:
+        options = (*options, "--tls-verify=false")
+    _run_builder([builder, action, *options, image], f"run `{builder} login {host}` as a user who may {action}")
 
 
 def _run_builder(command: Sequence[str], remedy: str) -> None:

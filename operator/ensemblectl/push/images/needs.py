@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from dataclasses import dataclass
 from importlib import metadata, resources
+from pathlib import Path
 
 from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import spell
@@ -24,10 +26,12 @@ from ensemble_runtime.versions.pins import (
 )
 from ensemblectl.local.training.requirements import PROJECT, TrainedModel, parse_name
 from ensemblectl.local.training.selection import read_trained_model
+from ensemblectl.local.training.wheels import find_wheels
 from ensemblectl.messages import format_names
 from ensemblectl.push.files import find_sources
 
 IMAGE_PYTHON = "3.11"
+TORCH = "torch"
 
 
 @dataclass(frozen=True)
@@ -44,6 +48,29 @@ class Needs:
     may_use_gpus: bool
     plugins: frozenset[str]
     """The third-party packages that implement its formats, rules and transforms."""
+    wheels: dict[str, Path]
+    """The packages that are on no index, by name."""
+
+    @property
+    def code_pins(self) -> set[str]:
+        """The pins of the user's code, and of torch members. Those of a pickle may be all that MLflow has seen."""
+        pins: set[str] = set()
+        for field, source in self.sources.items():
+            if source.allow_code or source_info(source).gpu_framework == TORCH:
+                pins.update(self.models[field].pins)
+        return pins
+
+    @property
+    def torch(self) -> str | None:
+        """The newest version of torch among those pins."""
+        versions = [version for name, version in map(split_pin, self.code_pins) if name == TORCH]
+        return max(versions, key=parse_release, default=None)
+
+
+def is_chosen_by_variant(name: str) -> bool:
+    """Return whether a package is part of a GPU image's CUDA or ONNX Runtime, whose builds overwrite each other."""
+    has_build_name = re.fullmatch(r"onnxruntime(-gpu)?|triton|(cuda|nvidia)-.*", name) is not None
+    return has_build_name and any(name in read_image_versions(variant) for variant in ("onnx", "full", "cuda12"))
 
 
 def read_data_file(name: str) -> str:
@@ -69,6 +96,7 @@ def collect_needs(spec: EnsembleSpec, destination: str) -> Needs:
         variant="full" if any(info.image == "full" for info in formats) else "onnx",
         may_use_gpus=has_gpu_member and spec.can_use_gpus,
         plugins=_find_plugins(spec),
+        wheels=find_wheels(spec),
     )
 
 
@@ -95,41 +123,43 @@ def _find_plugins(spec: EnsembleSpec) -> frozenset[str]:
     return frozenset(packages - {PROJECT})
 
 
-def list_problems(needs: Needs) -> list[str]:
-    """Return the reasons why the runtime image cannot serve an ensemble."""
-    installed = read_image_versions(needs.variant)
+def list_problems(needs: Needs, variant: str) -> list[str]:
+    """Return the reasons why a runtime image cannot serve an ensemble."""
+    installed = read_image_versions(variant)
     models_by_problem = defaultdict(list)
     for field, model in needs.models.items():
         mismatch = describe_mismatch(model.pins, installed, place="the image")
         if mismatch and needs.sources[field].require_versions is not False:
             models_by_problem[mismatch].append(model.name)
         # The user lists the packages of a program. Those of a pickle may be all that MLflow saw during training.
-        absent = list_absent_packages(model, needs.variant)
+        absent = list_absent_packages(model, variant)
         if absent and needs.sources[field].allow_code:
             models_by_problem[f"needs {format_names(absent)}"].append(model.name)
 
     problems = [f"{format_names(names, limit=2)}: {problem}" for problem, names in models_by_problem.items()]
+    if needs.wheels:
+        problems.append(f"the image lacks the local packages {format_names(sorted(needs.wheels))}")
     for extra in sorted(needs.extras):
         if any(parse_name(requirement) not in installed for requirement in list_requirements([extra])):
             problems.append(f"the image lacks the extra '{extra}'")
     return problems
 
 
-def list_major_differences(needs: Needs) -> list[str]:
-    """Describe the packages of the user's code that the runtime image has in another major version."""
-    installed = read_image_versions(needs.variant)
-    differences = set()
-    for field, source in needs.sources.items():
-        if not source.allow_code:
-            continue
-        for name, version in to_versions(needs.models[field].pins).items():
-            if parse_release(installed.get(name, version))[0] != parse_release(version)[0]:
-                differences.add(f"{name} {installed[name]} instead of {version}")
-    return sorted(differences)
+def list_differences(needs: Needs, variant: str, *, are_major: bool) -> list[str]:
+    """Describe the packages of the user's code that a runtime image has in another major, or else minor, version."""
+    installed = read_image_versions(variant)
+    differences = []
+    for name, version in map(split_pin, sorted(needs.code_pins)):
+        actual = installed.get(name, version)
+        digits = 2 if name == TORCH else 1  # each release of torch has breaking changes
+        is_major = parse_release(actual)[:digits] != parse_release(version)[:digits]
+        if actual != version and is_major == are_major:
+            differences.append(f"{name} {actual} instead of {version}")
+    return differences
 
 
 def list_absent_packages(model: TrainedModel, variant: str) -> list[str]:
     """Return the pins of a model that need no exact match, but of which a runtime image has no version."""
-    present = {PROJECT, *read_image_versions(variant)}
+    present = {PROJECT, "onnxruntime", "onnxruntime-gpu", *read_image_versions(variant)}
     required = select_required(model.pins)
     return [pin for pin in model.pins if pin not in required and split_pin(pin)[0] not in present]

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.objects import Object
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.versions.pins import select_required
+from ensemble_runtime.versions.pins import make_pins, normalize_name, select_required
 from ensemblectl.choices import ImageBuilder, ImagePlatform, ImageVariant
+from ensemblectl.local.training.requirements import TrainingVersions
 from ensemblectl.messages import format_names, note, warn
 from ensemblectl.push.cluster_manifest import get_field
+from ensemblectl.push.files import Bundle
 from ensemblectl.push.images.builder import provide_image
+from ensemblectl.push.images.check import ImageCheck
 from ensemblectl.push.images.context import (
-    BuildContext,
-    merge_needed_versions,
     render_context,
     write_context,
 )
@@ -24,9 +27,11 @@ from ensemblectl.push.images.needs import (
     Needs,
     collect_needs,
     list_absent_packages,
-    list_major_differences,
+    list_differences,
     list_problems,
 )
+from ensemblectl.push.images.packages import choose_versions, merge_needed_versions
+from ensemblectl.push.images.variants import select_built_variant, select_chart_variant
 
 
 @dataclass(frozen=True)
@@ -43,28 +48,50 @@ class ImageOptions:
 
 
 def pin_environment(
-    document: Object, spec: EnsembleSpec, destination: str, options: ImageOptions, *, dry_run: bool
+    document: Object,
+    spec: EnsembleSpec,
+    destination: str,
+    options: ImageOptions,
+    bundles: Mapping[FieldPath, Bundle],
+    *,
+    dry_run: bool,
 ) -> None:
-    """Check or build the image, and write it and `requireVersions` into the document of an InferenceEnsemble.
+    """Check or build the image, and write it, its variant and `requireVersions` into an ensemble's document.
 
     Raises:
-        EnsembleError: The runtime image cannot serve the ensemble, or another one cannot be built.
+        EnsembleError: The runtime image cannot serve the ensemble, or another one cannot be built or fails its check.
     """
     needs = collect_needs(spec, destination)
     _require_versions(document, needs)
     image = options.image or spec.placement.image
+    variant = _get_requested_variant(spec, options)
     if options.build_image is not None:
-        context = _render_context(needs, options)
+        variant, versions = _plan_image(needs, variant)
         if dry_run:
             return
-        image = provide_image(context, options.build_image, options.platform or ImagePlatform.AMD64, options.builder)
+        context = render_context(needs, versions, variant, options.base_image)
+        platform = options.platform or ImagePlatform.AMD64
+        check = ImageCheck(document, bundles, versions.preferred | versions.required, platform)
+        image = provide_image(context, options.build_image, platform, options.builder, check.run)
     elif image is not None:
         note(f"{image} is not inspected; its pods compare the versions when they start")
+        if variant is None and needs.may_use_gpus:
+            note("pass --variant with --image, so that the operator skips GPUs that the image's CUDA does not support")
     else:
-        _check_runtime_image(needs)
-        return
-    document["spec"].setdefault("placement", {})["image"] = image
-    note("an ensemble with its own image needs the Helm value allowCustomCode, and nodes that can pull the image")
+        variant = variant or select_chart_variant(needs)
+        _check_runtime_image(needs, variant or needs.variant)
+        if variant is not None:
+            note(f"the pods run the chart's image '{variant}', and use only GPUs that it supports")
+
+    if image is not None:
+        document["spec"].setdefault("placement", {})["image"] = image
+        note("an ensemble with its own image needs the Helm value allowCustomCode, and nodes that can pull the image")
+    if variant is not None:
+        document["spec"].setdefault("placement", {})["imageVariant"] = variant
+
+
+def _get_requested_variant(spec: EnsembleSpec, options: ImageOptions) -> str | None:
+    return options.variant.value if options.variant else spec.placement.image_variant
 
 
 def export_context(spec: EnsembleSpec, destination: str, options: ImageOptions, folder: Path) -> None:
@@ -73,8 +100,11 @@ def export_context(spec: EnsembleSpec, destination: str, options: ImageOptions, 
     Raises:
         EnsembleError: No image can have the versions of all models, or the folder cannot be used.
     """
-    write_context(_render_context(collect_needs(spec, destination), options), folder)
-    note(f"wrote the build context to {folder}, and uploaded nothing; build and push it, and then pass --image REF")
+    needs = collect_needs(spec, destination)
+    variant, versions = _plan_image(needs, _get_requested_variant(spec, options))
+    write_context(render_context(needs, versions, variant, options.base_image), folder)
+    next_step = f"build and push it, and then pass --image REF --variant {variant}"
+    note(f"wrote the build context to {folder}, and uploaded nothing; {next_step}")
 
 
 def _require_versions(document: Object, needs: Needs) -> None:
@@ -89,8 +119,8 @@ def _require_versions(document: Object, needs: Needs) -> None:
             get_field(document, field).setdefault("requireVersions", True)
 
 
-def _check_runtime_image(needs: Needs) -> None:
-    problems = list_problems(needs)
+def _check_runtime_image(needs: Needs, variant: str) -> None:
+    problems = list_problems(needs, variant)
     if problems:
         merge_needed_versions(needs)  # a conflict has another remedy
         raise ModelInvalidError(
@@ -99,24 +129,34 @@ def _check_runtime_image(needs: Needs) -> None:
         )
     absent = set(needs.plugins)
     for model in needs.models.values():
-        absent.update(list_absent_packages(model, needs.variant))
+        absent.update(list_absent_packages(model, variant))
     if absent:
         names = format_names(sorted(absent))
         warn(f"the runtime image lacks {names}; if the ensemble imports them, pass --build-image or --image")
-    differences = list_major_differences(needs)
+    differences = list_differences(needs, variant, are_major=True)
     if differences:
         names = format_names(differences)
         warn(f"the runtime image has {names}, with which your code may return other results; pass --build-image")
+    differences = list_differences(needs, variant, are_major=False)
+    if differences:
+        note(f"the runtime image has {', '.join(differences)}")
 
 
-def _render_context(needs: Needs, options: ImageOptions) -> BuildContext:
-    variant = options.variant or needs.variant
-    if needs.may_use_gpus and options.variant is None:
-        variant = ImageVariant.FULL
-        note("members may run on GPUs, so the image includes CUDA; `devices.kinds: [CPU]` can make it much smaller")
+def _plan_image(needs: Needs, requested_variant: str | None) -> tuple[str, TrainingVersions]:
+    """Return the variant and the versions of an own image, and report them."""
+    variant = select_built_variant(needs, requested_variant)
+    if needs.may_use_gpus and requested_variant is None:
+        note("members may run on GPUs, so the image includes CUDA; `--variant onnx` can make it much smaller")
     elif needs.may_use_gpus and variant == ImageVariant.ONNX:
-        warn("members may be placed on GPUs, which the variant 'onnx' cannot use; set `devices.kinds: [CPU]`")
-    if needs.plugins:
+        note("the variant 'onnx' cannot use GPUs, so the operator places all members on CPUs")
+    plugins = [name for name in sorted(needs.plugins) if normalize_name(name) not in needs.wheels]
+    if plugins:
         # On an index, the name of a private plug-in may belong to someone else.
-        warn(f"plug-ins are installed only if `trainedWith` lists them: {format_names(sorted(needs.plugins))}")
-    return render_context(needs, variant, options.base_image)
+        warn(f"plug-ins are installed only if `trainedWith` lists them: {format_names(plugins)}")
+    elif not list_problems(needs, select_chart_variant(needs) or needs.variant):
+        note("an image of the chart has the required packages too, and unlike this one gets the cluster's upgrades")
+
+    versions = choose_versions(needs, variant)
+    packages = [*make_pins(versions.preferred | versions.required), *(path.name for path in needs.wheels.values())]
+    note(f"the image is of the variant '{variant}', with {', '.join(packages)}")
+    return variant, versions
