@@ -7,14 +7,22 @@ Real nodes have no network. `provide_layers` therefore builds each image once be
 from __future__ import annotations
 
 import hashlib
+import os
+import re
 import tempfile
-from dataclasses import dataclass
+import zipfile
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import patch
 
-from ensemble_runtime.util.installation import list_requirements
+from ensemblectl.choices import ImageBuilder, ImagePlatform
+from ensemblectl.push.images.builder import build_image
+from ensemblectl.push.images.context import extract_shared_context, rebase_context
+from ensemblectl.push.images.needs import read_image_versions
 from support.autogluon_predictors import REQUIREMENT
 from support.environments import CACHE, UV
-from support.installations import provide_standalone_python
+from support.installations import list_cpu_requirements, provide_standalone_python
 from support.main_job import Workspace, run
 from support.testbed import enclosure, images
 from support.wheels import build_wheel
@@ -138,6 +146,15 @@ class Project:
     script: str
     init_arguments: tuple[str, ...] = ()
     """Without them, the script also writes ensemble.yaml."""
+    local_modules: Mapping[str, str] = field(default_factory=dict)
+    """The source of modules by name. Each is installed from a wheel that no index has."""
+    variant: str | None = None
+
+    @property
+    def image_options(self) -> list[str]:
+        """The options of `push` that decide the image's content."""
+        variant = ["--variant", self.variant] if self.variant else []
+        return ["--base-image", self.base_image, *variant]
 
     @property
     def base_image(self) -> str:
@@ -147,7 +164,9 @@ class Project:
         """Install the wheel beside the cached packages, and return an empty workspace."""
         environment = folder / "venv"
         run(UV, "venv", "--no-project", "--python", provide_standalone_python(self.python), environment)
-        run(UV, "pip", "install", "--no-deps", "--offline", "--no-cache", "--python", environment, build_wheel(folder))
+        wheels = [build_wheel(folder)]
+        wheels += [_write_wheel(folder, name, source) for name, source in self.local_modules.items()]
+        run(UV, "pip", "install", "--no-deps", "--offline", "--no-cache", "--python", environment, *wheels)
         (site_packages,) = environment.glob("lib/*/site-packages")
         (site_packages / "cached.pth").write_text(str(self._provide_packages()))
         (folder / "work").mkdir()
@@ -162,7 +181,7 @@ class Project:
         (workspace.folder / "ensemble.yaml").write_text(manifest)
 
     def _provide_packages(self) -> Path:
-        requirements = ["pydantic", *self.requirements, *list_requirements(["cli", "runtime", "oci", "s3", self.extra])]
+        requirements = [*self.requirements, *list_cpu_requirements(["notebook", "s3", self.extra])]
         key = hashlib.sha256(repr((self.python, requirements)).encode()).hexdigest()[:10]
         packages = CACHE / f"user-{self.extra}-{key}"
         if not (packages / "complete").exists():
@@ -170,6 +189,21 @@ class Project:
             run(UV, "pip", "install", "--only-binary", ":all:", "--python", python, "--target", packages, *requirements)
             (packages / "complete").touch()
         return packages
+
+
+def _write_wheel(folder: Path, name: str, source: str) -> Path:
+    files = {
+        f"{name}.py": source,
+        f"{name}-1.0.dist-info/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n",
+        f"{name}-1.0.dist-info/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    }
+    wheel = folder / f"{name}-1.0-py3-none-any.whl"
+    record = f"{name}-1.0.dist-info/RECORD"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        for path, text in files.items():
+            archive.writestr(path, text)
+        archive.writestr(record, "".join(f"{path},,\n" for path in [*files, record]))
+    return wheel
 
 
 PIPELINE = Project(
@@ -184,18 +218,50 @@ PREDICTOR = Project(
 )
 # Unlike the runtime image, it has Python 3.12, pandas 2 and the package `inflection`.
 NOTEBOOK = Project("sklearn", "3.12", ("ipykernel", "jupyter-client", "inflection", "pandas<3"), _RUN_NOTEBOOK)
+LAZY_PACKAGE = "openpyxl"
+WHALES = Project(
+    "notebook",
+    "3.12",
+    (f"torch=={read_image_versions('full')['torch']}", "opencv-python", LAZY_PACKAGE),
+    Path(__file__).with_name("photo_notebook.py").read_text(),
+    local_modules={"whale_features": "def normalize(x):\n    return x.transpose(2, 0, 1).astype('float32') / 64 - 2\n"},
+    variant="onnx",  # the nodes have no GPU
+)
 
 
-def provide_layers(project: Project) -> None:
-    """Build a project's image from `push --build-context`, if this machine can run real nodes."""
+def write_manifest_without(workspace: Workspace, package: str) -> str:
+    """Write a copy of ensemble.yaml that lacks a pin, and return its name."""
+    text, count = re.subn(rf'"{package}==[^"]+",?', "", (workspace.folder / "ensemble.yaml").read_text())
+    assert count, f"{package} is not pinned"
+    (workspace.folder / "incomplete.yaml").write_text(text)
+    return "incomplete.yaml"
+
+
+def remove_images(prefix: str) -> None:
+    """Remove the tags that `push` has left on this machine."""
+    for image in run("buildah", "images", "--format", "{{.Name}}:{{.Tag}}").stdout.split():
+        if image.startswith(prefix):
+            run("buildah", "rmi", image)
+
+
+def provide_layers(project: Project, also_without: str | None = None) -> None:
+    """Build a project's image, and one that lacks a pin, if this machine can run real nodes."""
     if enclosure.missing() is not None:
         return
     images.provide_python_base(project.base_image, provide_standalone_python(project.python).resolve().parents[1])
     with tempfile.TemporaryDirectory() as scratch:
         workspace = project.install(Path(scratch))
         project.train(workspace, seed=0)
-        context = Path(scratch, "context")
-        options = ["--build-context", context, "--base-image", project.base_image]
-        workspace.run("push", "ensemble.yaml", "s3://unused", *options)
-        build = ["buildah", "build", "--isolation", "chroot", "--pull-never", "--layers"]
-        run(*build, "--tag", f"localhost/ensemble-runtime:layers-{project.extra}-{project.python}", context)
+        _build_layers(project, workspace, "ensemble.yaml")
+        if also_without is not None:
+            _build_layers(project, workspace, write_manifest_without(workspace, also_without))
+
+
+def _build_layers(project: Project, workspace: Workspace, manifest: str) -> None:
+    folder = workspace.folder / "context"
+    workspace.run("push", manifest, "s3://unused", "--build-context", folder, *project.image_options)
+    context = {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    image = f"localhost/ensemble-runtime:layers-{project.extra}-{project.python}-{Path(manifest).stem}"
+    with patch.dict(os.environ, BUILDAH_ISOLATION="chroot"):
+        build_image(ImageBuilder.BUILDAH, extract_shared_context(context), f"{image}-shared", ImagePlatform.AMD64)
+        build_image(ImageBuilder.BUILDAH, rebase_context(context, f"{image}-shared"), image, ImagePlatform.AMD64)

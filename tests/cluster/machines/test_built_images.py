@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ import pytest
 import yaml
 
 from ensemblectl.push.images.needs import read_image_versions
-from support.built_images import NOTEBOOK, PIPELINE, PREDICTOR, Project
+from support.built_images import NOTEBOOK, PIPELINE, PREDICTOR, WHALES, Project, remove_images
 from support.main_job import Workspace, run
 from support.stores import RunningStore, run_registry
 from support.testbed import images
@@ -42,9 +43,7 @@ def repository(machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPat
             node.allow_plain_http(registry.host)
         name = f"{registry.host}/team/runtime"
         yield name
-    for image in run("buildah", "images", "--format", "{{.Name}}:{{.Tag}}").stdout.split():
-        if image.startswith(name):
-            run("buildah", "rmi", image)
+    remove_images(name)
 
 
 def read_release(manifest: Path, workspace: Workspace) -> Release:
@@ -111,6 +110,29 @@ def test_ensemble_saved_in_a_jupyter_kernel_returns_the_results_of_the_notebook(
         with pytest.raises(AssertionError, match=r"python 3\.12.*inflection.*pass --build-image"):
             ensemble.push(bucket)
         ensemble.deploy(Release(ensemble.push(bucket, *options), is_correct), records)
+
+
+def test_example_of_the_readme_returns_the_results_of_the_notebook(
+    cluster: Cluster, room: str, bucket: RunningStore, repository: str, tmp_path: Path
+) -> None:
+    """The notebook has another Python, OpenCV with libGL, a lazily imported package and a local wheel.
+
+    Run it alone and with `-s` to see the time of a cold start: the other tests leave shared layers on the nodes.
+    """
+    workspace = WHALES.install(tmp_path)
+    WHALES.train(workspace, seed=0)
+    records = json.loads((workspace.folder / "records.json").read_text())
+    expected = json.loads((workspace.folder / "expected.json").read_text())
+    assert not np.allclose(*expected, atol=1e-3), "the photos must have different results"
+
+    def is_correct(predictions: Any) -> bool:
+        return np.shape(predictions) == np.shape(expected) and np.allclose(predictions, expected, rtol=0, atol=1e-5)
+
+    with Pushed(cluster, room, "whales", workspace) as ensemble:
+        manifest = ensemble.push(bucket, "--build-image", repository, "--builder", "buildah", *WHALES.image_options)
+        started = time.monotonic()
+        ensemble.deploy(Release(manifest, is_correct), records)
+        print(f"\nfrom kubectl apply to the first prediction: {time.monotonic() - started:.0f} s")
 
 
 def test_other_versions_keep_a_pushed_replica_unready_and_only_warn_otherwise(
