@@ -80,6 +80,7 @@ SLOW: Providers = {
     "autogluon-image": partial(built_images.provide_layers, built_images.PREDICTOR),
     "sklearn-image": partial(built_images.provide_layers, built_images.PIPELINE),
     "notebook-image": partial(built_images.provide_layers, built_images.NOTEBOOK),
+    "readme-image": partial(built_images.provide_layers, built_images.WHALES, built_images.LAZY_PACKAGE),
 }
 """For `make test-slow`."""
 

@@ -124,4 +124,4 @@ def test_pages_install_the_extras_that_their_pushes_need() -> None:
         first_installation = re.search(r"pip install '\.\[(.+?)\]'", (ROOT / push.page).read_text())
         installed = set(first_installation[1].split(","))
         needed = {extra for argument, extra in extra_by_argument.items() if argument in push.text}
-        assert needed <= installed, push
+        assert set(list_requirements(needed)) <= set(list_requirements(installed)), push
