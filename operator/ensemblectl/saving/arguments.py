@@ -44,6 +44,7 @@ _MIN_SERIALIZED_BYTES = 2**18
 _LARGE_SERIALIZED_BYTES = 2**24
 _MAX_LENGTH = 2**24
 """The most that a manifest allows."""
+_EXACT_INTEGERS = 2**53
 _MAX_EXAMPLE_WIDTH = 1024
 _EXAMPLE_CHARACTERS = 64
 
@@ -82,8 +83,26 @@ def describe_arguments(definition: Definition, function: int, results: Sequence[
             if not all(each.size for each in arrays):
                 raise SaveError(f"{place}: got an empty array, expected at least one value in each row")
             _, dtype = find_datatype(place, arrays)
+            if _can_widen_integers(arrays, definition, function):
+                dtype = "float64"
             leaves.append(Leaf(form=form, tensor=prefix + name, dtype=dtype))
     return Value(structure=results[0].structure, leaves=tuple(leaves))
+
+
+def _can_widen_integers(arrays: Sequence[Array], definition: Definition, function: int) -> bool:
+    """Return whether all members read these integers as floats. `max(0, x)` may be a float for the next record."""
+    is_computed = definition.functions[function].function is not None
+    if not is_computed or not all(map(_reads_floats, definition.list_models(function))):
+        return False
+    return all(values.dtype == np.int64 and abs(values).max() < _EXACT_INTEGERS for values in arrays)
+
+
+def _reads_floats(model: Model) -> bool:
+    """CatBoost, and the steps within other estimators, may treat integers as categories."""
+    library = type(model.original).__module__.partition(".")[0]
+    if model.kind is not Kind.TABULAR or library != "sklearn":
+        return library in ("lightgbm", "xgboost")
+    return not any(hasattr(parameter, "fit") for parameter in model.original.get_params().values())
 
 
 def _describe_table(
@@ -154,12 +173,13 @@ def declare_arguments(
                 fields = declare_table(name, columns, choose_max_bytes(columns))
             else:
                 is_converted = float_dtype is not None and np.dtype(leaf.dtype).kind == "f"
-                datatype, _ = find_datatype(name, [np.zeros(1, float_dtype)] if is_converted else arrays)
+                datatype, _ = find_datatype(name, [np.zeros(0, float_dtype if is_converted else leaf.dtype)])
                 fields = {"name": name, "datatype": datatype}
                 fields |= {"max_bytes": MAX_PADDED_TEXT_BYTES} if datatype is Datatype.BYTES else {}
             fields["shape"] = merge_shapes(f"'{name}'", (values.shape[1:] for values in arrays))
             is_small = -1 not in fields["shape"] and math.prod(fields["shape"]) <= _MAX_EXAMPLE_WIDTH
-            if is_small and (needs_examples or (leaf.columns and not fields["datatype"].fractions)):
+            has_categories = bool(leaf.columns) and not fields["datatype"].fractions
+            if is_small and (needs_examples or has_categories):
                 fields["examples"] = _choose_examples(arrays, fields["datatype"])
             specs.append(TensorSpec(**fields, **declare_infinity(arrays)))
     return specs

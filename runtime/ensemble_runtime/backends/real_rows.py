@@ -55,11 +55,10 @@ class RealRows:
 
     def find_min_length(self, inputs: Sequence[TensorSpec]) -> int:
         """Return the length below which a row may be invalid, because its integers may be positions in it."""
-        variable = [spec for spec in inputs if not spec.fixed]
-        if not self.has_inputs(inputs) or all(spec.datatype.fractions for spec in variable):
+        if not self.has_inputs(inputs) or all(spec.datatype.fractions for spec in inputs):
             return 1
         lengths = [1]
-        for spec in variable:
+        for spec in inputs:
             lengths += [self.tensors[spec.name].shape[axis] for axis in _list_variable_axes(spec)]
         return max(lengths)
 

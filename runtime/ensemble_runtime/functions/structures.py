@@ -6,6 +6,7 @@ import dataclasses
 import json
 from collections import namedtuple
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -74,13 +75,16 @@ def _holds_scalars(values: list[Any]) -> bool:
     return _holds_scalars(first) if isinstance(first, list) else isinstance(first, _SCALAR_TYPES)
 
 
-def flatten_arguments(arguments: object) -> tuple[Structure, list[Any]]:
+def flatten_arguments(arguments: object, *, keeps_methods: bool = True) -> tuple[Structure, list[Any]]:
     """Return the structure and the arrays of a preprocessing function's result. A scalar is part of the structure.
+
+    Args:
+        keeps_methods: Whether a dataclass or a named tuple with methods is an object. In release 0.6.0, none was.
 
     Raises:
         TypeError: It holds an object that cannot travel to a member.
     """
-    flattener = _Flattener(is_output=False, keeps_objects=True)
+    flattener = _Flattener(is_output=False, keeps_objects=True, keeps_methods=keeps_methods)
     return flattener.flatten(arguments), flattener.leaves
 
 
@@ -98,6 +102,7 @@ def flatten_output(output: object, *, keeps_objects: bool = False) -> tuple[Stru
 class _Flattener:
     is_output: bool
     keeps_objects: bool
+    keeps_methods: bool = False
     leaves: list[Any] = dataclasses.field(default_factory=list)
 
     def flatten(self, value: Any) -> Structure:
@@ -107,6 +112,8 @@ class _Flattener:
         scalar = value.item() if isinstance(value, np.generic) else value
         if scalar is None or isinstance(scalar, _SCALAR_TYPES):
             return Structure(kind="constant", value=scalar)
+        if self.keeps_methods and _has_fields_and_methods(value):
+            return self._flatten_object(value)
         if dataclasses.is_dataclass(value) and not isinstance(value, Mapping):
             value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         return self._flatten_container(value)
@@ -152,6 +159,14 @@ class _Flattener:
         children = (_LEAF,) * len(encoder.arrays)
         classes = tuple(encoder.classes.values())
         return Structure(kind="object", value=json.dumps(tree), children=children, classes=classes)
+
+
+def _has_fields_and_methods(value: object) -> bool:
+    has_fields = dataclasses.is_dataclass(value) or (isinstance(value, tuple) and hasattr(value, "_fields"))
+    if not has_fields or isinstance(value, Mapping):
+        return False
+    public = [getattr(type(value), name) for name in dir(type(value)) if not name.startswith("_")]
+    return any(isinstance(attribute, FunctionType | property) for attribute in public)
 
 
 def _is_regular_list(values: list[Any]) -> bool:

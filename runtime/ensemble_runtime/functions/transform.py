@@ -167,7 +167,7 @@ class _Functions(Transform[FunctionsOptions]):
 
 def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:
     try:
-        structure, leaves = flatten_arguments(arguments)
+        structure, leaves = flatten_arguments(arguments, keeps_methods=layout.arguments.is_serialized)
         if layout.arguments.is_serialized:
             leaves = [values[np.newaxis] for values in serialize(structure, leaves)]
         elif structure != layout.arguments.structure:

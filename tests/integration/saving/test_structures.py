@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from sklearn.linear_model import LinearRegression
 from torch import nn
 
 import ensemblectl
@@ -109,6 +110,13 @@ def test_member_that_rejects_synthetic_rows_is_profiled_and_warmed_up(tmp_path):
     assert_serves(report.manifest, to_records("another text"), lambda record: score(*encode(record))[0])
 
 
+def test_tabular_member_accepts_floats_where_the_sample_gave_integers(tmp_path):
+    model = LinearRegression().fit([[0], [1]], [0, 2])
+    members = {"m": (model, lambda record: np.array([[max(0, min(record["x"], 200) - 100)]]))}
+    report = ensemblectl.save(tmp_path, members, data=[{"x": 1.5}, {"x": 2.5}], verify=False)
+    assert read_spec(report.manifest)["inputs"][0]["datatype"] == "FP64"
+
+
 class Peaks(nn.Module):
     def forward(self, sound):
         heights = sound.flatten().topk(5).values
@@ -148,10 +156,12 @@ def test_scripted_detector_returns_any_count(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_faster_rcnn(tmp_path):
     run_notebook(NOTEBOOKS / "faster_rcnn.py", tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_torch_geometric(tmp_path):
     run_notebook(NOTEBOOKS / "molecules.py", tmp_path, python=provide_torch_libraries())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections import Counter, defaultdict
+from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from http import HTTPStatus
@@ -62,6 +63,24 @@ def test_objects_of_libraries_and_cycles():
     assert received.owner is received
     assert received.photo == graph.photo
     assert (received.edges != graph.edges).nnz == 0
+
+
+@dataclass(frozen=True, slots=True)
+class Clip:
+    samples: np.ndarray
+
+    def count(self):
+        return len(self.samples)
+
+
+def test_dataclass_keeps_its_methods():
+    assert send(Clip(np.ones(3))).count() == 3
+
+
+def test_photo_does_not_depend_on_the_format_of_its_file(tmp_path):
+    Image.new("RGB", (3, 2), "red").save(tmp_path / "photo.png")
+    with Image.open(tmp_path / "photo.png") as photo:
+        assert type(send(photo)) is Image.Image
 
 
 def test_function_cannot_travel():

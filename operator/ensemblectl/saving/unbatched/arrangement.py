@@ -26,7 +26,7 @@ _UNBATCHED = Batching(has_batch_axis=False, is_rowwise=False)
 
 @dataclass(frozen=True)
 class Arrangement:
-    """The way in which each value travels."""
+    """The runs as rows of the pipeline."""
 
     runs: Sequence[Run]
     """With the serialized values in place of the user's."""

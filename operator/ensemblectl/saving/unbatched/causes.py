@@ -9,7 +9,7 @@ import numpy as np
 
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.functions.layout import Structure, Value
-from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.saving.arguments import declare_arguments, measure_length, stretch_rows
 from ensemblectl.saving.columns import find_datatype, merge_shapes
 from ensemblectl.saving.definition import Kind, Model
@@ -81,10 +81,13 @@ def _can_be_tensors(outputs: Sequence[Flat]) -> bool:
             merge_shapes("output", map(np.shape, arrays))
         except (SaveError, TypeError):
             return False
-        texts = [text for values in arrays if values.dtype.kind == "O" for text in values.flat]
-        if any(len(text.encode()) > _LONG_TEXT_BYTES for text in texts):
+        if any(map(_has_long_text, arrays)):
             return False
     return True
+
+
+def _has_long_text(values: Array) -> bool:
+    return values.dtype.kind == "O" and any(len(text.encode()) > _LONG_TEXT_BYTES for text in values.flat)
 
 
 def _has_only_arrays(structure: Structure) -> bool:

@@ -124,6 +124,9 @@ class Encoder:
         """Encode the state that `copy.deepcopy` would copy."""
         if id(value) in self._numbers:  # the storage of a torch_geometric graph refers to the graph
             return ["reference", self._numbers[id(value)]]
+        image_files = sys.modules.get("PIL.ImageFile")
+        if image_files is not None and isinstance(value, image_files.ImageFile):
+            value = value.copy()  # each format has a class of its own, whose state includes the name of the file
         cls = type(value)
         factory, arguments, state, elements, items = _reduce(value)
         if factory is _NEW_OBJECT:

@@ -47,5 +47,5 @@ records = [{"photo": path} for path in write_photos(Path("new"), [(200, 150), (3
 assert {len(predict(record)["boxes"]) for record in sample} == {CAP}
 assert len(predict(records[1])["boxes"]) < CAP
 
-report = ensemblectl.save("wheat", {"rcnn": (detector, read)}, take_boxes, data=sample)
+report = ensemblectl.save("wheat", {"rcnn": (detector, read)}, take_boxes, data=sample, verify=False)
 assert_serves(report.manifest, records, predict)

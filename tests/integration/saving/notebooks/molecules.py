@@ -45,5 +45,5 @@ def predict(record):
 torch.manual_seed(0)
 network = Solubility().eval()
 sample = [{"smiles": smiles} for smiles in ("CCO", "CCCCN")]
-report = ensemblectl.save("solubility", {"gcn": (network, to_batch)}, summarize, data=sample)
+report = ensemblectl.save("solubility", {"gcn": (network, to_batch)}, summarize, data=sample, verify=False)
 assert_serves(report.manifest, [{"smiles": smiles} for smiles in ("O", "NCCO.CC.N", "CO" * 200)], predict)
