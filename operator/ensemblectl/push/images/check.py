@@ -90,7 +90,9 @@ class ImageCheck:
             archive.seek(0)
             finished = run_in_image(builder, image, self.platform, _COMMAND, archive)
         for line in finished.stderr.splitlines()[-_LOG_LINES:]:
-            print(line, file=sys.stderr)
+            is_json_log = line.startswith("{")  # the runtime also prints its error as text
+            if not is_json_log:
+                print(line, file=sys.stderr)
 
         report = _parse_report(finished.stdout)
         for name, version in sorted(self.versions.items()):

@@ -10,6 +10,7 @@ from pathlib import Path
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.versions.installed import read_installed_versions
+from ensemblectl.errors import RuntimeEndedError
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.push.images.check import MANIFEST_FILE, CheckReport
 from ensemblectl.verify.members import start_server
@@ -41,6 +42,8 @@ def main() -> None:
     report = CheckReport(versions=read_installed_versions())
     try:
         report.outcome = run_stored_check(read_manifest(folder / MANIFEST_FILE))
+    except RuntimeEndedError:
+        pass  # the runtime has printed the cause
     except EnsembleError as error:
         print(error, file=sys.stderr)
     print(f"\n{report.model_dump_json()}")

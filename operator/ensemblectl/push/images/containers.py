@@ -13,7 +13,8 @@ from ensemblectl.choices import ImageBuilder
 TIMEOUT_SECONDS = 1800
 TIMEOUT_EXIT_CODE = 124
 
-_SCRATCH_FOLDERS = ("/tmp", "/dev/shm")  # noqa: S108  # in the container
+_SHARED_MEMORY = "--shm-size=64g"
+"""Only the pages in use take memory. The default of 64 MiB is too small for an arena."""
 _WORLD_WRITABLE_FOLDERS = ("/var/tmp", "/run/lock")  # noqa: S108  # in the container
 _POD_OPTIONS = (
     f"--user={USER}:{USER}",
@@ -35,18 +36,18 @@ def run_in_image(
         return _run_with_buildah(image, ["timeout", *limited], stdin)
 
     options = ["--rm", "--interactive", "--read-only", "--security-opt=no-new-privileges", f"--platform={platform}"]
-    options += [f"--tmpfs={folder}:rw,exec,mode=1777" for folder in _SCRATCH_FOLDERS]
-    if builder is ImageBuilder.PODMAN:
-        options.append("--read-only-tmpfs=false")
+    options += ["--tmpfs=/tmp:rw,exec,mode=1777", _SHARED_MEMORY]
+    if builder is ImageBuilder.PODMAN:  # it would mount a writable one; --read-only-tmpfs=false also affects /dev/shm
+        options.append("--tmpfs=/var/tmp:ro")
     return _run([builder, "run", *_POD_OPTIONS, *options, "--entrypoint=timeout", image, *limited], stdin)
 
 
 def _run_with_buildah(image: str, command: Sequence[str], stdin: IO[bytes] | None) -> subprocess.CompletedProcess[str]:
-    created = _run(["buildah", "from", "--quiet", "--pull-never", image])
+    created = _run(["buildah", "from", "--quiet", "--pull-never", _SHARED_MEMORY, image])
     if created.returncode != 0:
         return created
     container = created.stdout.strip()
-    mounts = [f"--mount=type=tmpfs,destination={folder},tmpfs-mode=1777" for folder in _SCRATCH_FOLDERS]
+    mounts = ["--mount=type=tmpfs,destination=/tmp,tmpfs-mode=1777"]
     # Buildah has no read-only root. These are the only other folders of Debian to which the pod's user could write.
     mounts += [f"--mount=type=tmpfs,destination={folder},ro" for folder in _WORLD_WRITABLE_FOLDERS]
     try:
