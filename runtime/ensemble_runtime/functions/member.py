@@ -8,7 +8,7 @@ import numpy as np
 
 from ensemble_runtime.backends.python import LoadContext
 from ensemble_runtime.devices.placement import Placement, apply_placement
-from ensemble_runtime.functions.archive import read_archive
+from ensemble_runtime.functions.archive import read_archive, use_own_modules
 from ensemble_runtime.functions.calls import call_model
 from ensemble_runtime.functions.layout import CLASSES_KEY, MemberLayout
 from ensemble_runtime.functions.structures import serialize
@@ -30,11 +30,12 @@ class SavedCallable:
         layout, objects = read_archive(context.folder, context.threads, self._placement)
         self._layout = MemberLayout.model_validate_json(layout).allow_classes(objects.get(CLASSES_KEY, ()))
         self._model = objects["model"]
+        self._objects = objects
 
     def predict(self, inputs: Tensors) -> dict[str, Array]:
         if is_synthetic(self._layout, inputs):
             return make_placeholders(self._layout, self.outputs, inputs)
-        with apply_placement(self._placement):
+        with apply_placement(self._placement), use_own_modules(self._objects):
             return predict_rows(self._model, self._layout, inputs)
 
 

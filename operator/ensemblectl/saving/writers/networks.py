@@ -21,6 +21,7 @@ from ensemble_runtime.functions.structures import flatten_output, rebuild
 from ensemble_runtime.versions.pins import make_pins
 from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.messages import note, show_notes
+from ensemblectl.saving.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
 from ensemblectl.saving.definition import Model
 from ensemblectl.saving.prober import call_with_limit
 from ensemblectl.saving.reference.live_modules import LiveModule
@@ -186,6 +187,7 @@ def _trace(task: Task, module: Any, arguments: Sequence[Any], *, allows_lengths:
 def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
     path = task.make_path(".onnx")
     program = _plan_export(task, module, arguments).export(path)
+    strip_onnx_file(path)
     return _describe_onnx_file(add_guard_examples(task, program.exported_program), path)
 
 
@@ -200,6 +202,7 @@ def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
     _check_module(add_guard_examples(task, program), program.module())
     path = task.make_path(".pt2")
     program.example_inputs = (tuple(map(torch.zeros_like, arguments)), {})  # the real ones are the user's data
+    strip_program(program)
     torch.export.save(program, path)
     notes = [] if find_spec("onnxscript") else [f"stored for torch, and not as ONNX; {_ONNXSCRIPT_REMEDY}"]
     return _describe_torch_file(task, path, ModelFormat.TORCH_EXPORT, notes)
@@ -211,6 +214,7 @@ def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> Sto
     _check_module(task, traced)
     path = task.make_path(".pt")
     traced.save(str(path))
+    strip_torchscript_file(path)
     # No other format holds scripted parts, and the line may be a harmless assertion.
     remedy = "if it decides a branch, pass the whole module through `torch.jit.script`"
     places = dict.fromkeys(map(str, lines))

@@ -93,11 +93,19 @@ def _write_booster(task: Task, library: str) -> StoredMember:
         path.write_text(getattr(model, "booster_", model).model_to_string(), "utf-8")
     else:
         path, name = task.make_path(".cbm"), ModelFormat.CATBOOST
+        _remove_training_record(model.get_metadata())
         model.save_model(str(path))
     backend = get_backend(name)
     assert isinstance(backend, TabularBackend)
     settings, features = _find_settings(task, backend.parse(path, 1))
     return StoredMember(path, {"format": name}, settings, features=features)
+
+
+def _remove_training_record(metadata: Any) -> None:
+    """CatBoost records the identifier and the times of each run, which would give equal trees another digest."""
+    for key in ("model_guid", "train_finish_time", "training"):
+        if key in metadata:
+            del metadata[key]
 
 
 def _write_pickle(task: Task) -> StoredMember:
