@@ -120,14 +120,14 @@ def build_profiling_objects(
     common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
     is_claimed = device.driver is not None
     reads_samples = second is None and settings.runtime_release >= FIRST_RELEASE_WITH_SAMPLES
-    samples = model_volumes.list_samples_to_fetch(ensemble.spec) if reads_samples else []
-    sources = [*member.sources, *(file.model for file in samples)]
-    # Without a Secret, the container downloads the files itself.
-    is_private = any(source.secret_name for source in sources)
     fields = {field: getattr(member, field) for field in (*_MODEL_FIELDS, "name", "precision", "prepare")}
     pinned = Member(model=_pin_model(member, digest), **fields)
-    files = Member(name=member.name, model=pinned.model, prepare=member.prepare)
-    fetches = model_volumes.plan_fetch_steps([files, *samples] if is_private else [], unpinned=True)
+    files = [Member(name=member.name, model=pinned.model, prepare=member.prepare)]
+    files += model_volumes.list_samples_to_fetch(ensemble.spec) if reads_samples else []
+    sources = _list_sources(files)
+    # Without a Secret, the container downloads the files itself.
+    is_private = any(source.secret_name for source in sources)
+    fetches = model_volumes.plan_fetch_steps(files if is_private else [], unpinned=True)
     options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
     workload = Workload(
         node=device.node,
@@ -162,11 +162,8 @@ def build_profiling_objects(
             _dump_tensor(tensor) for tensor in ensemble.spec.combination.to_member_outputs(ensemble.spec.outputs)
         ]
         request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
-        verification = model_volumes.resolve_verification_in_pod(ensemble.spec.verification)
-        if reads_samples and verification is not None:
-            request["verification"] = dump_without_defaults(verification)
-        if can_be_fused(ensemble.spec, member, device.kind):
-            request |= {"folds": True, **({"known": [dump_known_point(point) for point in known]} if known else {})}
+        request |= _describe_samples(ensemble.spec, reads_samples=reads_samples)
+        request |= _describe_fusion(ensemble.spec, member, device, known)
     else:
         request = {"member": dump_without_defaults(profiled), "inputs": inputs, **extent, "chart": False}
     data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
@@ -175,6 +172,23 @@ def build_profiling_objects(
         *([build_claim_template(owner.metadata(name, common_labels), [device], settings)] if is_claimed else []),
         template.to_pod(metadata),
     ]
+
+
+def _list_sources(files: Iterable[Member]) -> list[ModelSource]:
+    return [source for file in files for source in file.sources]
+
+
+def _describe_samples(spec: EnsembleSpec, *, reads_samples: bool) -> Object:
+    verification = model_volumes.resolve_verification_in_pod(spec.verification)
+    if verification is None or not reads_samples:
+        return {}
+    return {"verification": dump_without_defaults(verification)}
+
+
+def _describe_fusion(spec: EnsembleSpec, member: MemberSpec, device: Device, known: Sequence[Point]) -> Object:
+    if not can_be_fused(spec, member, device.kind):
+        return {}
+    return {"folds": True, "known": list(map(dump_known_point, known))} if known else {"folds": True}
 
 
 def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:

@@ -91,15 +91,20 @@ def _declare_output(
         datatype = Datatype.FP64
     fields: dict[str, Any] = {"max_bytes": TEXT_BYTES} if datatype is Datatype.BYTES else {}
     if -1 in shape:
-        variable = [axis + 1 for axis, size in enumerate(shape) if size == -1]
-        longest = max(values.shape[axis] for values in arrays for axis in variable)
-        # A length follows that of the input, apart from rounding, or else depends on the values.
-        limit = max(_MIN_LENGTH, round_up(4 * longest))
-        if member.growth is not None:
-            scaled = round_up(math.ceil(longest * member.growth))
-            limit = max(limit, scaled) if len(variable) == 1 and member.is_wrapped else scaled
-        fields["max_length"] = limit
+        fields["max_length"] = _choose_output_limit(shape, arrays, member)
     return TensorSpec(name=name, datatype=datatype, shape=shape, **fields)
+
+
+def _choose_output_limit(shape: tuple[int, ...], arrays: Sequence[Array], member: MemberOutputs) -> int:
+    """A length follows that of the input, apart from rounding, or else depends on the values."""
+    variable = [axis + 1 for axis, size in enumerate(shape) if size == -1]
+    longest = max(values.shape[axis] for values in arrays for axis in variable)
+    limit = max(_MIN_LENGTH, round_up(4 * longest))
+    if member.growth is None:
+        return limit
+    scaled = round_up(math.ceil(longest * member.growth))
+    may_be_count = len(variable) == 1 and member.is_wrapped
+    return max(limit, scaled) if may_be_count else scaled
 
 
 def _merge_outputs(place: str, known: TensorSpec, spec: TensorSpec) -> TensorSpec:

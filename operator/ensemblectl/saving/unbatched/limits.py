@@ -13,7 +13,7 @@ from ensemblectl.saving.sample import UNLIMITED
 def allow_any_count(result: ItemSpec) -> ItemSpec:
     """Let a result have any number of entries. A detector may have found equally many in every record of the sample."""
     has_classes = result.kind is not None
-    if not result.shape or has_classes:
+    if not result.shape or has_classes or result.encoding is not None:
         return result
     has_batch_axis = result.shape[0] == 1 and len(result.shape) > 1
     variable = (-1, -1) if has_batch_axis else (-1,)
