@@ -63,7 +63,8 @@ def train(folder, seed, fault, requests):
 
     models = {"ridge": Ridge().fit(scale(homes), prices), "linear": LinearRegression().fit(scale(homes), prices)}
     members = {name: (model, scale) for name, model in models.items()}
-    ensemblectl.save(folder / "price", members, combine, data=homes, batched=True, verify=False, explain=True)
+    last_step = None if fault == "mean" else combine  # no fault, but another kind of ensemble
+    ensemblectl.save(folder / "price", members, last_step, data=homes, batched=True, verify=False, explain=True)
     if not fault:
         results = combine({name: model.predict(scale(requests)) for name, model in models.items()}, requests)
         (folder / "expected.json").write_text(json.dumps({name: list(values) for name, values in results.items()}))

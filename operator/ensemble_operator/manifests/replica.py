@@ -105,7 +105,7 @@ def build_replica_objects(
             objects.append(build_claim_template(owner.metadata(name, common_labels), claimed, settings))
 
         image = settings.image(ensemble, part.devices)
-        has_torch = image in (settings.image_full, *settings.gpu_images.values()) or _declares_torch(ensemble.spec)
+        has_torch = _has_torch(image, ensemble.spec, settings)
         resources = compute_resources(part, plan, config, torch=has_torch)
         spare = _compute_update_bytes(ensemble.spec, part, plan, settings.rules, resources.memory_bytes)
         is_simulated = part.of(DeviceKind.SIMULATED) == part.devices
@@ -203,6 +203,10 @@ def build_pod_configs(
     return [(head, build_head_config(ensemble, digests, plan, head, urls)), *shards]
 
 
+def _has_torch(image: str, spec: EnsembleSpec, settings: PodSettings) -> bool:
+    return image in (settings.image_full, *settings.gpu_images.values()) or _declares_torch(spec)
+
+
 def _declares_torch(spec: EnsembleSpec) -> bool:
     """Return whether `placement.imageVariant` has torch, or a pin has added it to that variant."""
     if spec.placement.image_variant != "onnx":
@@ -215,7 +219,8 @@ def _compute_update_bytes(spec: EnsembleSpec, part: PodPlan, plan: Plan, limits:
     if not (spec.rollout.in_place or (spec.rollout.in_place is None and spec.rollout.analysis)):
         return 0
     # Models that come with fitted transforms or with stored samples are usually retrained together.
-    is_replaced_whole = spec.verification is not None or any(transform.files for transform in spec.transforms or ())
+    has_transform_files = any(transform.files for transform in spec.transforms or ())
+    is_replaced_whole = has_transform_files or spec.verification is not None
     spare = compute_spare_bytes(part, plan, is_replaced_whole=is_replaced_whole)
     allowed = min(limits.most.get(MEMORY, math.inf), limits.hard.get(MEMORY, math.inf) / max(1, spec.replicas))
     return spare if needed + spare <= allowed else 0

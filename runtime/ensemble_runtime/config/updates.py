@@ -212,12 +212,7 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     reasons = [
         *_check_settings(running, desired, has_new_shadows=any(old.shadow != new.shadow for old, new in pairs)),
         *_check_fitted_files(running, desired),
-        *(f"member '{member.name}' {reason}" for member in replaced for reason in _check_replacement(desired, member)),
-        *(
-            f"member '{member.name}' is a shadow in a fused group, where its new model could fail the other members"
-            for member in replaced
-            if member.shadow and not is_starting and any(member.name in group for group in desired.folds)
-        ),
+        *_check_replacements(desired, replaced, is_starting=is_starting),
     ]
     if reasons:
         return InPlaceChange(reasons[0])
@@ -314,6 +309,15 @@ def _check_new_shadows(running: RuntimeConfig, desired: RuntimeConfig) -> Iterat
         yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
     if any(transform.parse_options().names_members for transform in desired.transforms or ()):
         yield "`shadow` cannot change in place, because a transform has been given the names of the combined members"
+
+
+def _check_replacements(config: RuntimeConfig, replaced: Sequence[Member], *, is_starting: bool) -> Iterator[str]:
+    for member in replaced:
+        for reason in _check_replacement(config, member):
+            yield f"member '{member.name}' {reason}"
+        is_fused = any(member.name in group for group in config.folds)
+        if member.shadow and is_fused and not is_starting:
+            yield f"member '{member.name}' is a shadow in a fused group, where its new model could fail the other members"
 
 
 def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:

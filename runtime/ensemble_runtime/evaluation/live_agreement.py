@@ -148,11 +148,9 @@ class VersionComparator:
                 outputs, loads = cascade.combine([*result.members.values()])
             served.append(outputs)
             self._seconds[i] += np.sum(np.multiply(list(result.seconds.values()), loads))
-        members = {
-            name: comparator.compare(current.members[name], candidate.members[name])
-            for name, comparator in self._members.items()
-            if name in current.members and name in candidate.members
-        }
+        members = {}
+        for name in self._members.keys() & current.members.keys() & candidate.members.keys():
+            members[name] = self._members[name].compare(current.members[name], candidate.members[name])
         failed = int((find_finite_rows(served[0]) & ~find_finite_rows(served[1])).sum())
         ensemble = self._results if current.is_postprocessed else self._ensemble
         sums = AnalysisSums(rows=ensemble.compare(*served), members=members, failed_rows=failed)

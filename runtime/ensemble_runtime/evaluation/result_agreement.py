@@ -63,6 +63,10 @@ class _Scale:
     magnitude: Array
 
 
+def _has_floats(values: Array) -> bool:
+    return values.dtype.kind == "f" and values.size > 0
+
+
 def _measure_scale(sample: Sequence[Array]) -> _Scale:
     is_elementwise = len(sample) >= SCALE_ROWS and len({values.shape for values in sample}) == 1
     joined = np.stack(sample) if is_elementwise else np.concatenate(sample, axis=None)
@@ -86,7 +90,7 @@ class ResultComparator:
 
     def compare(self, expected: Leaves, actual: Leaves) -> Share:
         """Compare one record. The first ones that have floats only set their scale."""
-        floats = {path: values for path, values in expected.items() if values.dtype.kind == "f" and values.size}
+        floats = {path: values for path, values in expected.items() if _has_floats(values)}
         if self._scales is None and (floats or self._sampled_records):
             self._add_to_sample(floats)
             return Share()

@@ -30,9 +30,11 @@ class Project(WatchedFolder):
     def publish(self, version: str, **spec: Any) -> None:
         self._trainings.copy(version, self.file.parent, devices={"kinds": ["CPU"], "max": 1}, **spec)
 
+    def predict(self) -> Any:
+        return read_json(f"{self.url}/v1/models/price:predict", {"instances": self._trainings.records})
+
     def find_serving_version(self) -> str:
-        response = read_json(f"{self.url}/v1/models/price:predict", {"instances": self._trainings.records})
-        return self._trainings.identify(response["predictions"])
+        return self._trainings.identify(self.predict()["predictions"])
 
     def read_base_value(self) -> float:
         response = read_json(f"{self.url}/v1/models/price:explain", {"instances": self._trainings.records[:1]})
@@ -115,3 +117,21 @@ def test_function_that_crashes_hangs_or_drifts_leaves_the_old_version_serving(tm
         project.publish("2")
         project.expect("revision 5 is serving")
         assert project.find_serving_version() == "2"
+
+
+@pytest.mark.slow
+def test_analysis_without_combine_gives_each_model_its_own_scaler(tmp_path: Path) -> None:
+    project = Project(tmp_path, ["1-mean", "4-mean", "4"])
+    project.publish("1-mean")
+    with project.serve():
+        project.expect("revision 1 is serving")
+        project.publish("4-mean", rollout=ANALYSIS)
+
+        def is_decided() -> bool:
+            project.predict()
+            return "revision 2 is " in project.log.read_text()
+
+        wait_for(is_decided, "a verdict", 300)
+        assert "revision 2: all checks passed" in project.log.read_text()
+        project.publish("4")
+        project.expect("not applied: the signature")

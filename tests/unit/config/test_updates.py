@@ -110,3 +110,35 @@ def test_invalid_values_and_oversized_updates_are_rejected() -> None:
         Version.of(make_config(), "1").model_copy(update={"timeout_ms": -1.0}).apply(make_config())
     with pytest.raises(ManifestError, match="larger"):
         Update.parse(b" " * (MAX_UPDATE_BYTES + 1))
+
+
+def make_saved(digit: str, role: str = "functions", limit: int = 64, **file: Any) -> RuntimeConfig:
+    """Return a saved ensemble whose transform file and examples follow from a digit."""
+    files = {"functions": {"uri": OLD["uri"], "sha256": OLD["sha256"]}}
+    files[role] = {"uri": f"https://models.example/{digit}", "sha256": digit * 64, **file}
+    city = {"name": "city", "datatype": "BYTES", "shape": [1], "examples": [digit], "maxBytes": limit}
+    transform = {"type": "Functions", "allowCode": True, "files": files, "options": {"inputs": [city]}}
+    inputs = [{"name": "x", "datatype": "FP32", "shape": [3], "examples": [digit]}]
+    return make_config(transforms=[transform], inputs=inputs)
+
+
+def test_version_carries_transform_files_and_examples() -> None:
+    running, desired = make_saved("1"), make_saved("2")
+    assert check_in_place(running, desired) == InPlaceChange(loads_transforms=True)
+    text = Update(current=Version.of(desired, "2")).model_dump_json(by_alias=True, exclude_none=True)
+    assert Update.parse(text.encode()).current.apply(running) == desired
+    assert running == make_saved("1")
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        ({"limit": 128}, "the signature (transforms[0].options.inputs[0].maxBytes)"),
+        ({"trainedWith": ["pandas==9.0"]}, "the environment (transforms[0].files.functions.trainedWith)"),
+        ({"sha256": None}, "no `sha256`"),
+        ({"role": "results"}, "checked only at startup"),
+    ],
+)
+def test_other_changes_of_a_saved_ensemble_need_a_restart(change: dict[str, Any], cause: str) -> None:
+    running = make_saved("1", change.get("role", "functions"))
+    assert cause in check_in_place(running, make_saved("2", **change)).reason

@@ -16,7 +16,7 @@ BUDGET = 100
 
 
 def make_task(number: int, priority: int = 0) -> Task:
-    job: Any = SimpleNamespace(options=RequestOptions(priority=priority))
+    job: Any = SimpleNamespace(options=RequestOptions(priority=priority), arrival=number)
     return Task(number, job, 0, {})
 
 
@@ -90,3 +90,17 @@ def test_budget_holds_and_every_item_is_admitted(seed: int) -> None:
             in_workers.append(task)
         assert sum(task.memory_bytes or 0 for task in in_workers) <= BUDGET
     assert not waiting
+
+
+def test_two_sets_of_workers_share_the_budget_in_the_order_of_arrival() -> None:
+    old, new = MemoryAdmission(BUDGET), MemoryAdmission(BUDGET)
+    old.other_set, new.other_set = new, old
+    running = add_waiting(old, 0, 60)
+    waiting = add_waiting(old, 1, 60)
+    later = add_waiting(new, 2, 30)
+    assert list(old.admit_tasks(())) == [running]
+    assert not list(new.admit_tasks(()))
+
+    running.state = TaskState.ENDED
+    assert list(old.admit_tasks(())) == [waiting]
+    assert list(new.admit_tasks(())) == [later]

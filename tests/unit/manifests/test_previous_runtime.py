@@ -31,7 +31,7 @@ pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
 COMMITS = {4: RELEASE_4, 5: RELEASE_5, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
-OPERATOR_FIELDS = {"sharedLayers"}
+OPERATOR_FIELDS = {"sharedLayers", "update.current.fitted", "update.candidate.fitted"}
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
 ON_CPU = make_plan([cpu("cpu0")], {("cpu0", member): 8 for member in DIGESTS})
 IMAGES = [{"name": "x", "datatype": "FP32", "shape": [3, 32, 32]}]

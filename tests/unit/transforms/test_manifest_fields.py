@@ -63,7 +63,7 @@ def test_an_invalid_transform_is_rejected_with_its_field(transform: dict[str, An
     assert f"spec.{field}" in str(caught.value)
 
 
-def test_every_change_of_a_transform_is_a_new_version_and_needs_a_restart() -> None:
+def test_every_change_of_a_transform_is_a_new_version_and_only_files_change_in_place() -> None:
     variants = [
         [declare()],
         [declare(options={"className": "Other"})],
@@ -76,6 +76,8 @@ def test_every_change_of_a_transform_is_a_new_version_and_needs_a_restart() -> N
     device = {"name": "d", "kind": "Simulated", "type": "s", "memoryBytes": 1}
     layout = {"name": "e", "devices": [device], "cells": [{"device": "d", "member": "a", "batchSize": 1}]}
     running, *others = (RuntimeConfig(**SPEC, **layout, transforms=spec.transforms) for spec in specs)
+    with_new_file = others.pop(1)
+    assert check_in_place(running, with_new_file).loads_transforms
     for desired in others:
         assert check_in_place(running, desired).reason.startswith("transforms")
     slower = running.model_copy(update={"serving": running.serving.model_copy(update={"timeout_ms": 1})})

@@ -159,7 +159,7 @@ def _check_runtime(
     good: ServedSpec, spec: EnsembleSpec, pods: Sequence[AdoptedPod], *, is_analyzed: bool
 ) -> str | None:
     """Return why a pod of an earlier release would apply only a part of the change, or analyze it wrongly."""
-    running = [pod for pod in pods if pod.serving and pod.pod_revision == good.record.pod_revision]
+    running = _list_running_pods(good, pods)
     if all(pod.can_replace_fitted_fields for pod in running):
         return None
     for name in ("transforms", "inputs", "explanation"):
@@ -180,8 +180,13 @@ def _check_verification(running: EnsembleSpec, desired: EnsembleSpec) -> str | N
     return f"spec.verification is on claim {min(claims)}, which the pods do not mount" if claims else None
 
 
+def _list_running_pods(good: ServedSpec, pods: Sequence[AdoptedPod]) -> list[AdoptedPod]:
+    serving = (pod for pod in pods if pod.serving)
+    return [pod for pod in serving if pod.pod_revision == good.record.pod_revision]
+
+
 def _check_pods(good: ServedSpec, desired: PendingSpec, pods: Sequence[AdoptedPod]) -> str | None:
-    own = [pod for pod in pods if pod.serving and pod.pod_revision == good.record.pod_revision]
+    own = _list_running_pods(good, pods)
     if not all(pod.is_updatable for pod in own):
         return "the pods were created without support for in-place updates"
     for pod in own:
