@@ -85,12 +85,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
             return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
         if is_user_module(obj):
-            kept = findings.names | _MODULE_ATTRIBUTES
-            attributes = {name: value for name, value in vars(obj).items() if name in kept}
-            if attributes.get("__file__") and "__file__" not in findings.names:
-                attributes["__file__"] = shorten_filename(attributes["__file__"])
-            # An empty path makes a package importable without its folder.
-            return ModuleType, (obj.__name__,), attributes | ({"__path__": []} if "__path__" in vars(obj) else {})
+            return ModuleType, (obj.__name__,), _read_module_attributes(obj, findings.names)
         if isinstance(obj, _CACHED_FUNCTION) and is_user_module(sys.modules.get(obj.__module__)):
             return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
@@ -117,6 +112,16 @@ def _get_module_name(obj: object) -> str:
     # Extension modules such as cv2 do not always name themselves in their functions.
     parent = getattr(owner, "__self__", None)
     return str(parent.__name__ if isinstance(parent, ModuleType) else getattr(owner, "__module__", None) or "builtins")
+
+
+def _read_module_attributes(module: ModuleType, names: set[str]) -> dict[str, Any]:
+    kept = names | _MODULE_ATTRIBUTES
+    attributes = {name: value for name, value in vars(module).items() if name in kept}
+    if attributes.get("__file__") and "__file__" not in names:
+        attributes["__file__"] = shorten_filename(attributes["__file__"])
+    if "__path__" in vars(module):
+        attributes["__path__"] = []  # it makes a package importable without its folder
+    return attributes
 
 
 def _read_light_attributes(model: Any, names: set[str]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import sys
 import zipfile
 
 import numpy as np
+import pandas as pd
 import pytest
 from sklearn.linear_model import LinearRegression
 
@@ -25,6 +26,7 @@ from ensemblectl.manifest_file import read_manifest
 from ensemblectl.saving import remedies
 from ensemblectl.saving.check import ServerCheck
 from ensemblectl.saving.distributions import wheels
+from ensemblectl.saving.distributions.installed import list_image_packages
 from support.saving import read_spec
 
 FROM_WHEEL = {"url": "file:///wheels/gone.whl", "archive_info": {}}
@@ -111,6 +113,15 @@ def test_lazy_and_optional_imports_are_pinned_only_if_the_results_need_them(tmp_
     report = save(tmp_path, "acme_reader", verify=True)
     assert list_pinned(report) == {"acme-reader", "acme-base", "acme-codec", "acme-lazy"}
     assert not [warning for warning in report.warnings if "trainedWith" in warning or "files" in warning]
+
+
+def test_optional_imports_of_pandas_are_not_pinned_but_a_library_that_it_calls_is(tmp_path, install):
+    def smooth(frame):
+        return frame.x.rolling(1, win_type="boxcar").mean().to_numpy()  # the window is SciPy's
+
+    data = pd.DataFrame({"x": [0.5, 1.5, 2.5]})
+    report = ensemblectl.save(tmp_path / "saved", {"m": (np.negative, smooth)}, data=data, batched=True)
+    assert {"pandas", "scipy"} <= list_pinned(report) <= list_image_packages("onnx") - {"pyarrow"}
 
 
 def test_local_package_that_a_member_imports_lazily_is_stored(tmp_path, install):

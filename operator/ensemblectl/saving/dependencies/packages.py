@@ -38,7 +38,7 @@ def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, r
     has_only_known_estimators = CLOUDPICKLE not in named and named <= list_image_packages("onnx")
     if runs_trials and not has_only_known_estimators:
         present = implied | installation.add_requirements(list_image_packages("onnx"))
-        outcome = _search(draft, installation, named, present)
+        outcome = _search(draft, installation, captures.modules, present)
         captures.paths |= outcome.paths
         imported = installation.find_packages(outcome.modules)
         needed |= imported - present
@@ -57,9 +57,9 @@ def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, r
     return warnings + _write_wheels(installation, needed, draft / PACKAGES)
 
 
-def _search(draft: Path, installation: Installation, named: set[str], present: set[str]) -> Outcome:
+def _search(draft: Path, installation: Installation, modules: set[str], present: set[str]) -> Outcome:
     spec = read_manifest(draft / MANIFEST).ensemble.spec
-    has_foreign_packages = not named <= list_image_packages("full")
+    has_foreign_packages = not installation.find_packages(modules) <= list_image_packages("full")
     members = set()
     for member in spec.members:
         has_code = CLOUDPICKLE in to_versions(member.model.trained_with or ())
@@ -71,6 +71,9 @@ def _search(draft: Path, installation: Installation, named: set[str], present: s
             ensemble=describe_chain(spec),
             samples=(draft / SAMPLES).absolute(),
             members=members,
+            named_modules={
+                name for name in modules if installation.find_packages([name]) & list_image_packages("onnx")
+            },
             hidden_packages=installation.packages.keys() - visible,
             hidden_modules=installation.list_other_modules(visible),
         )

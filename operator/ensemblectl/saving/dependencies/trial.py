@@ -5,6 +5,7 @@ It is no subcommand of the runtime, because those inherit the imports of their h
 
 from __future__ import annotations
 
+import importlib
 import os
 import subprocess
 import sys
@@ -40,6 +41,8 @@ class TrialRequest(BaseModel):
     ensemble: ChainRequest
     samples: Path
     members: set[str]
+    named_modules: set[str] = set()
+    """Those that the pickles name. They are imported first, so that their optional imports do not count as lazy."""
     hidden_packages: set[str] = set()
     hidden_modules: set[str] = set()
 
@@ -119,6 +122,9 @@ class _Trial:
 
     @contextmanager
     def _observe(self) -> Iterator[None]:
+        for name in sorted(self._request.named_modules - sys.modules.keys()):
+            with suppress(Exception):  # the code may import it on a branch that never runs
+                importlib.import_module(name)
         before = _list_modules()
         with record_opened_files(self._outcome.paths):
             yield

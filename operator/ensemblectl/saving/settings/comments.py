@@ -101,9 +101,12 @@ def attach_comments(value: Any, comments: Sequence[Comment], path: FieldPath = (
         value = {key: attach(key, part) for key, part in value.items()}
     elif isinstance(value, list) and all(isinstance(item, Mapping) for item in value):
         value = [attach(_name_item(path, item, position), item) for position, item in enumerate(value)]
+    return _comment_value(value, remaining, path)
 
+
+def _comment_value(value: object, comments: Sequence[Comment], path: FieldPath) -> Commented:
     commented = Commented(value)
-    for comment in remaining:
+    for comment in comments:
         is_moved = comment.path != path
         text = _PROVENANCE.sub("", comment.text) if is_moved else comment.text
         if comment.text and not text:
