@@ -317,7 +317,7 @@ def _check_replacements(config: RuntimeConfig, replaced: Sequence[Member], *, is
             yield f"member '{member.name}' {reason}"
         is_fused = any(member.name in group for group in config.folds)
         if member.shadow and is_fused and not is_starting:
-            yield f"member '{member.name}' is a shadow in a fused group, where its new model could fail the other members"
+            yield f"member '{member.name}' is a shadow in a fused group, where its new model could fail the others"
 
 
 def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
