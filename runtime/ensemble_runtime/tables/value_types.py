@@ -205,7 +205,7 @@ def _parse_nanoseconds(text: str) -> int:
 def _to_duration(value: Any, value_type: ValueType) -> Any:
     if value_type.kind == "timedelta":
         return timedelta(microseconds=_parse_nanoseconds(value) // 1000)
-    is_spelled_by_pandas = isinstance(value, str) and (" days " in value or value.startswith("P-"))
+    is_spelled_by_pandas = isinstance(value, str) and (" days" in value or value.startswith("P-"))
     return import_module("pandas").Timedelta(value if is_spelled_by_pandas else _parse_nanoseconds(value))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 from datetime import date
 from decimal import Decimal
 from random import Random
@@ -205,6 +206,21 @@ def test_batched_arrays_of_other_lengths_share_a_request(tmp_path):
     records = [{"x": np.arange(length) + 0.5, "w": np.ones(length)} for length in (2, 2, 5, 0, 1)]
     with serve(save(tmp_path, weigh, None, records[:2], batched=True)) as (url, _):
         assert predict(url, records) == double(weigh(pd.DataFrame(records))).tolist()
+
+
+@pytest.mark.slow
+def test_csv_explanations_and_the_suggested_request(tmp_path):
+    def add_fees(frame):
+        return np.array([[float(row.fee) + sum(row.codes) + row.term.days] for row in frame.itertuples()])
+
+    data = pd.DataFrame({"fee": [Decimal("0.5"), Decimal(2)], "codes": [[1], []], "term": pd.to_timedelta([1, 2], "D")})
+    with serve(save(tmp_path, add_fees, None, data, batched=True, explain=True)) as (url, commands):
+        headers = {"Content-Type": "text/csv"}
+        response = requests.post(f"{url}/invocations", data.to_csv(index=False), headers=headers, timeout=300)
+        assert response.json() == {"predictions": [5, 8]}
+        response = post(url, {"instances": to_json(data.to_dict("records"))}, "/v1/models/saved:explain")
+        assert len(response.json()["explanations"]) == len(data)
+        assert "predictions" in json.loads(subprocess.check_output(commands[0]))
 
 
 def test_padding_that_changes_a_result_is_found_in_a_sample_of_one_length(tmp_path):
