@@ -115,6 +115,7 @@ def test_lazy_and_optional_imports_are_pinned_only_if_the_results_need_them(tmp_
     assert not [warning for warning in report.warnings if "trainedWith" in warning or "files" in warning]
 
 
+@pytest.mark.slow
 def test_optional_imports_of_pandas_are_not_pinned_but_a_library_that_it_calls_is(tmp_path, install):
     def smooth(frame):
         return frame.x.rolling(1, win_type="boxcar").mean().to_numpy()  # the window is SciPy's
@@ -124,6 +125,7 @@ def test_optional_imports_of_pandas_are_not_pinned_but_a_library_that_it_calls_i
     assert {"pandas", "scipy"} <= list_pinned(report) <= list_image_packages("onnx") - {"pyarrow"}
 
 
+@pytest.mark.slow
 def test_local_package_that_a_member_imports_lazily_is_stored(tmp_path, install):
     install("acme_reader", "def scale():\n    return __import__('acme_lazy').scale()\n")
     install("acme_lazy", origin=FROM_WHEEL)
