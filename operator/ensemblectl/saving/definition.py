@@ -16,7 +16,7 @@ from ensemble_runtime.functions.layout import Call, Record
 from ensemblectl.saving.errors import SaveError
 
 if TYPE_CHECKING:
-    from ensemblectl.saving.reference.cpu_calls import CpuMode
+    from ensemblectl.saving.cpu_calls import CpuMode
 
 _KERAS_LIBRARIES = ("tf_keras", "keras")
 _BOOSTING_LIBRARIES = {"catboost", "lightgbm", "xgboost"}
@@ -157,7 +157,7 @@ def _move_to_cpu(definition: Definition) -> Definition:
     """Have all torch code compute on the CPU, and the members in FP32, because any replica can reproduce that."""
     if "torch" not in sys.modules:
         return definition
-    from ensemblectl.saving.reference.cpu_calls import CallsInMode, CpuMode, has_gpu
+    from ensemblectl.saving.cpu_calls import CallsInMode, CpuMode, has_gpu
     from ensemblectl.saving.torch_modules import has_halves
 
     def move_model(model: Model) -> Model:

@@ -53,7 +53,7 @@ def store_member(
     """
     task = _make_task(signature, outputs, index, folder, prober)
     existing = set(folder.iterdir())
-    causes = []
+    causes: list[str] = []
     try:
         for write in _list_writers(task):
             try:

@@ -28,7 +28,7 @@ def apply_placement(placement: Placement = ON_CPU) -> AbstractContextManager[Any
         return nullcontext()
     from ensemble_runtime.devices.torch_placement import PlacementMode
 
-    return PlacementMode(placement)
+    return PlacementMode(placement.device, widens_halves=placement.widens_halves)
 
 
 def load_pickle(file: IO[bytes], placement: Placement) -> Any:
@@ -49,4 +49,4 @@ class _Unpickler(pickle.Unpickler):
     def _load_storage(self, content: bytes) -> Any:
         from ensemble_runtime.devices.torch_placement import load_storage
 
-        return load_storage(io.BytesIO(content), self._placement)
+        return load_storage(io.BytesIO(content), self._placement.device, widens_halves=self._placement.widens_halves)

@@ -17,8 +17,6 @@ import torch
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack, has_torch_function
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from ensemble_runtime.devices.placement import Placement
-
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 GPU_TYPES = ("cuda", "mps", "xpu")
 _GPU_NAME = re.compile(rf"({'|'.join(GPU_TYPES)})(:\d+)?")
@@ -32,12 +30,12 @@ Operator = Callable[..., Any]
 
 
 class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
-    """Applies a placement to each operator that this thread calls."""
+    """Applies a `Placement` to each operator that this thread calls."""
 
-    def __init__(self, placement: Placement) -> None:
+    def __init__(self, device: str, *, widens_halves: bool) -> None:
         super().__init__()
-        self._device = torch.device(placement.device)
-        self.widens_halves = placement.widens_halves
+        self._device = torch.device(device)
+        self.widens_halves = widens_halves
         self.seen_gpu: Any = None
         """The GPU that the code has named, if any."""
         self.has_seen_halves = False
@@ -157,14 +155,14 @@ def _has_other_override(values: Any) -> bool:
 _FAST_PATHS = _FastPaths()
 
 
-def load_storage(file: IO[bytes], placement: Placement) -> Any:
+def load_storage(file: IO[bytes], device: str, *, widens_halves: bool) -> Any:
     """Load the values of a pickled tensor."""
 
     def restore(storage: Any, location: str) -> Any:
-        return torch.serialization.default_restore_location(storage, placement.device) if _is_gpu(location) else storage
+        return torch.serialization.default_restore_location(storage, device) if _is_gpu(location) else storage
 
     storage = torch.load(file, map_location=restore, weights_only=False)
-    if placement.widens_halves and storage.dtype in HALF_DTYPES:
+    if widens_halves and storage.dtype in HALF_DTYPES:
         with warnings.catch_warnings(action="ignore"):  # torch pickles a class that it has deprecated
             return storage.float()
     return storage

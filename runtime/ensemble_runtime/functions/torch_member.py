@@ -45,8 +45,9 @@ def _move_module(module: Any, device: str) -> None:
 
 def _call_on_gpu(function: Callable[..., Any], context: LoadContext, /, *args: Any, **kwargs: Any) -> Any:
     structure, leaves = flatten_arguments((args, kwargs))
-    moved = [leaf.to(context.device) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
-    args, kwargs = rebuild(structure, moved)
+    if any(isinstance(leaf, torch.Tensor) for leaf in leaves):  # Keras takes arrays, in containers of exact types
+        moved = [leaf.to(context.device) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
+        args, kwargs = rebuild(structure, moved)
 
     call = with_tf32(partial(function, *args, **kwargs), tf32=context.precision != Precision.FP32_STRICT)
     dtype = _AUTOCAST_DTYPES.get(context.precision)

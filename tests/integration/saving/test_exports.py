@@ -127,6 +127,15 @@ def test_missing_onnxscript_is_reported_and_torch_is_pinned(tmp_path, monkeypatc
     assert member.model.trained_with == (f"torch=={torch.__version__.partition('+')[0]}",)
 
 
+def test_program_from_float64_rows_accepts_the_backends_float32(tmp_path, monkeypatch):
+    monkeypatch.setattr(networks, "find_spec", lambda _: None)
+    records = [{"x": row} for row in ROWS[:3].astype(np.float64)]
+    ensemblectl.save(tmp_path / "saved", {"m": Calling(torch.special.i0e).eval()}, data=records, verify=False)
+
+    (output,) = torch.export.load(tmp_path / "saved/members/m.pt2").module()(torch.tensor(ROWS))
+    torch.testing.assert_close(output, torch.special.i0e(torch.tensor(ROWS)))
+
+
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
 def test_placement_keeps_the_fused_kernels_of_a_transformer():
     encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), 1).eval()

@@ -189,6 +189,15 @@ def test_torch_or_a_gpu_needs_the_full_image() -> None:
     assert image([cpu("cpu0"), gpu("gpu0")], "ONNX") == SETTINGS.image_full
 
 
+def test_only_a_saved_torch_member_among_python_members_needs_the_full_image() -> None:
+    def image(class_name: str) -> str:
+        model = {"format": "Python", "className": class_name, "allowCode": True, "trainedWith": ["torch==2.9.0"]}
+        return SETTINGS.image(make_ensemble(models={"two": model}), [cpu("cpu0")])
+
+    assert image("SavedTorchMember") == SETTINGS.image_full
+    assert image("Member") == SETTINGS.image_onnx  # another image would restart existing pods
+
+
 def test_long_names_are_hashed_and_distinct() -> None:
     long = "a" * 62
     made = {make_pod_name(f"{long}{c}", "0123abcd", 999, 31) for c in "ab"} | {

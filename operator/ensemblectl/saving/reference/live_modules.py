@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -12,6 +11,8 @@ import torch
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.devices.torch_placement import HALF_DTYPES
 from ensemble_runtime.functions.structures import flatten_arguments, rebuild
+from ensemblectl.saving.cpu_calls import skip_compilation
+from ensemblectl.saving.module_state import preserve_module
 from ensemblectl.saving.torch_modules import unwrap_module
 
 
@@ -97,10 +98,8 @@ class LiveModule:
         gpus = [self._device] if self._device.type == "cuda" else []
         with ExitStack() as stack:
             stack.enter_context(torch.random.fork_rng(gpus))
-            for buffer in self._module.buffers():
-                stack.callback(_restore_buffer, buffer, buffer.detach().to("cpu", copy=True))
+            stack.enter_context(preserve_module(self._module))
             for part in self._module.modules():
-                _register_attributes(stack, part)
                 # `eval()` may do more than this, and a LoRA layer's changes its weights.
                 if in_eval_mode and _is_training(part):
                     stack.callback(setattr, part, "training", True)
@@ -110,41 +109,3 @@ class LiveModule:
 
 def _is_training(module: Any) -> bool:
     return bool(getattr(module, "training", False))  # frozen TorchScript has no mode
-
-
-def skip_compilation() -> AbstractContextManager[Any]:
-    """Run compiled parts eagerly. They would be compiled again for each new size."""
-    if "torch._dynamo" not in sys.modules:  # nothing is compiled, and the import takes seconds
-        return nullcontext()
-    stance: AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
-    return stance
-
-
-def _register_attributes(stack: ExitStack, module: Any) -> None:
-    """Have the stack restore a module's attributes, and the content of its lists and dictionaries."""
-    for container in (vars(module), *vars(module).values()):
-        if isinstance(container, dict):
-            stack.callback(_restore_dictionary, container, list(container.items()))
-        elif isinstance(container, list):
-            stack.callback(_restore_list, container, list(container))
-
-
-def _restore_dictionary(dictionary: dict[Any, Any], items: list[tuple[Any, Any]]) -> None:
-    # Only a changed one is written, because a subclass may be read-only.
-    for key in dictionary.keys() - dict(items).keys():
-        del dictionary[key]
-    for key, value in items:
-        if key not in dictionary or dictionary[key] is not value:
-            dictionary[key] = value
-
-
-def _restore_list(values: list[Any], earlier: list[Any]) -> None:
-    if list(map(id, values)) != list(map(id, earlier)):
-        values[:] = earlier
-
-
-def _restore_buffer(buffer: Any, earlier: Any) -> None:
-    is_dense = buffer.layout is torch.strided
-    if is_dense and not torch.equal(buffer.cpu(), earlier):
-        with torch.inference_mode(buffer.is_inference()), torch.no_grad():
-            buffer.resize_as_(earlier.to(buffer.device)).copy_(earlier)  # an observer of quantization resizes its own

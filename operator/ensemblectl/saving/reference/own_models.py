@@ -77,7 +77,7 @@ def _run_module(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: 
 
 
 def _run_callable(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: list[str]) -> list[Flat] | None:
-    from ensemblectl.saving.reference.cpu_calls import call_as_written  # it imports torch
+    from ensemblectl.saving.cpu_calls import call_as_written  # it imports torch
 
     assert model.mode is not None
     if model.mode.has_seen_halves:

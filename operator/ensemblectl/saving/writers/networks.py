@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,8 +23,8 @@ from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_f
 from ensemblectl.messages import note, show_notes
 from ensemblectl.saving.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
 from ensemblectl.saving.definition import Model
+from ensemblectl.saving.module_state import preserve_module
 from ensemblectl.saving.prober import call_with_limit
-from ensemblectl.saving.reference.live_modules import LiveModule
 from ensemblectl.saving.writers.causes import add_user_line
 from ensemblectl.saving.writers.guards import add_guard_examples
 from ensemblectl.saving.writers.loops import has_fixed_lengths
@@ -108,7 +108,8 @@ class _Attempts:
 
     def run(self, write: Callable[..., StoredMember]) -> StoredMember:
         try:
-            with _silence_exporters(), torch.no_grad(), _preserve_state(self._module):
+            # An exporter that fails may leave its fake tensors in a cache of the module, which is pickled next.
+            with _silence_exporters(), torch.no_grad(), preserve_module(self._module):
                 return call_with_limit(partial(write, self._task, self._module, self._arguments), self.seconds)
         except TimeoutError:
             self.is_hopeless = True
@@ -116,11 +117,6 @@ class _Attempts:
         except torch.onnx.OnnxExporterError as error:
             self.is_hopeless = type(error).__name__ == "TorchExportError"  # the class is private
             raise
-
-
-def _preserve_state(module: Any) -> AbstractContextManager[None]:
-    """An exporter that fails may leave its fake tensors in a cache of the module, which is pickled next."""
-    return LiveModule(module).preserve_state(in_eval_mode=False)
 
 
 def _has_torchscript(module: Any) -> bool:
@@ -159,7 +155,7 @@ def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredM
     try:
         _trace(task, module, arguments, allows_lengths=False)
     except _FrozenError as error:
-        with _preserve_state(module):
+        with preserve_module(module):
             is_harmless = error.reads_only_lengths and has_fixed_lengths(task, module, arguments)
         if not is_harmless:
             raise
@@ -174,7 +170,7 @@ def _trace(task: Task, module: Any, arguments: Sequence[Any], *, allows_lengths:
             raise _FrozenError(suspects)
 
     path = task.make_path(".onnx")
-    with _preserve_state(module):
+    with preserve_module(module):
         if not _has_torchscript(module):
             _plan_export(task, module, arguments).trace(path, check)
             return
@@ -199,6 +195,7 @@ def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
 def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
     axes = tuple(dict.fromkeys(_list_dynamic_axes(spec, task), torch.export.Dim.DYNAMIC) for spec in task.inputs)
     program = torch.export.export(module, tuple(arguments), dynamic_shapes=(axes,), strict=False)
+    _drop_dtype_assertions(program)
     _check_module(add_guard_examples(task, program), program.module())
     path = task.make_path(".pt2")
     program.example_inputs = (tuple(map(torch.zeros_like, arguments)), {})  # the real ones are the user's data
@@ -206,6 +203,13 @@ def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
     torch.export.save(program, path)
     notes = [] if find_spec("onnxscript") else [f"stored for torch, and not as ONNX; {_ONNXSCRIPT_REMEDY}"]
     return _describe_torch_file(task, path, ModelFormat.TORCH_EXPORT, notes)
+
+
+def _drop_dtype_assertions(program: Any) -> None:
+    """Each `to` asserts the example's dtype and device, but the backend passes the member's own."""
+    for node in program.graph.find_nodes(op="call_function", target=torch.ops.aten._assert_tensor_metadata.default):
+        program.graph.erase_node(node)
+    program.graph_module.recompile()
 
 
 def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:

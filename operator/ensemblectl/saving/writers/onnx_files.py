@@ -11,7 +11,7 @@ from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.storage.external_data import list_model_files
 from ensemblectl.authoring.onnx_file import OnnxFile
 from ensemblectl.export.commands import EXPORT, ExportRequest
-from ensemblectl.host.client import run_runtime_command
+from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 
 
@@ -44,7 +44,11 @@ def write_keras(task: Task) -> StoredMember:
     with tempfile.TemporaryDirectory(dir=task.folder) as name:
         file = Path(name, "model.keras")
         task.model.model.save(file)
-        (exported,) = run_runtime_command(EXPORT, ExportRequest(repository=str(file), folder=str(Path(name, "onnx"))))
+        request = ExportRequest(repository=str(file), folder=str(Path(name, "onnx")))
+        try:
+            (exported,) = run_runtime_command(EXPORT, request)
+        except RuntimeCommandError as error:  # its file and its remedy are those of `ensemblectl export`
+            raise UnsuitableError(str(error).replace(f"{file}:", "it").partition(";")[0]) from error
         path = task.make_path("") / "model.onnx"  # the graph refers to its external weights by their name
         path.parent.mkdir()
         for part in list_model_files(Path(exported["file"])):

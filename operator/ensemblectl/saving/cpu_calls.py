@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import traceback
+from contextlib import AbstractContextManager, nullcontext
 from operator import getitem
 from typing import Any
 
@@ -10,9 +12,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ensemble_runtime.devices.placement import Placement
 from ensemble_runtime.devices.torch_placement import GPU_TYPES, Operator, PlacementMode
-from ensemblectl.saving.reference.live_modules import skip_compilation
 
 _MODULE_CONVERSIONS = {"to", "cuda", "cpu", "half", "bfloat16", "float", "__set__"}
 """`Module.to` stores the results of these, so a copy would end up in the user's module."""
@@ -22,7 +22,7 @@ class CpuMode(PlacementMode):
     """Also replaces each tensor on a GPU by a copy on the CPU, as unpickling will."""
 
     def __init__(self, *, widens_halves: bool) -> None:
-        super().__init__(Placement(widens_halves=widens_halves))
+        super().__init__("cpu", widens_halves=widens_halves)
         self._copies = WeakIdKeyDictionary()
 
     @property
@@ -77,9 +77,17 @@ class CallsInMode:
 def call_as_written(target: Any, mode: CpuMode) -> CallsInMode:
     """Return a callable that has run in a mode as it is in the notebook. Its arguments follow it to its GPU."""
     device = torch.device("cpu" if mode.seen_gpu is None else mode.seen_gpu)
-    return CallsInMode(target, PlacementMode(Placement(str(device))))
+    return CallsInMode(target, PlacementMode(str(device), widens_halves=False))
 
 
 def has_gpu() -> bool:
     """Return whether torch can use a GPU in this process."""
     return bool(torch.cuda.is_available() or torch.mps.is_available() or torch.xpu.is_available())
+
+
+def skip_compilation() -> AbstractContextManager[Any]:
+    """Run compiled parts eagerly. They would be compiled again for each new size."""
+    if "torch._dynamo" not in sys.modules:  # nothing is compiled, and the import takes seconds
+        return nullcontext()
+    stance: AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
+    return stance
