@@ -212,6 +212,11 @@ def _list_libraries(model: Any) -> set[str]:
     return {base.__module__.partition(".")[0] for base in type(model).__mro__}
 
 
+def _holds_torch_objects(estimator: Any) -> bool:
+    attributes = getattr(estimator, "__dict__", {})
+    return any("torch" in _list_libraries(value) for value in attributes.values())
+
+
 def _identify(name: str, model: Any) -> Kind:
     libraries = _list_libraries(model)
     if libraries.intersection(_KERAS_LIBRARIES):  # on its torch backend, a Keras model is a torch module too
@@ -219,7 +224,8 @@ def _identify(name: str, model: Any) -> Kind:
     if "torch" in libraries and hasattr(model, "parameters"):
         return Kind.TORCH
     if libraries & _TABULAR_LIBRARIES and hasattr(model, "predict"):
-        return Kind.TABULAR
+        # An estimator around a network, as in TabNet or skorch, has no engine, and may name the notebook's GPU.
+        return Kind.CALLABLE if _holds_torch_objects(model) else Kind.TABULAR
     if not callable(model) and not hasattr(model, "predict"):
         raise SaveError(f"members['{name}']: got a {type(model).__name__}, expected a loaded model or a callable")
     return Kind.CALLABLE

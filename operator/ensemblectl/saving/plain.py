@@ -188,16 +188,30 @@ class PlainEnsemble:
     def predict(self, model: Model, arguments: Flat) -> Flat:
         """Return one member's output."""
         with _running(f"member '{model.name}'"):
-            value = arguments.copy_value()
-        if model.name not in self.calls:
-            self.calls[model.name] = model.choose_call(value)
-        with _running(f"member '{model.name}'"):
-            structure, arrays = call_model(
-                model.model, self.calls[model.name], value, keeps_objects=self.has_free_outputs
-            )
-        if not arrays and not self.has_free_outputs:
+            if model.name in self.calls:
+                output = self._call_model(model, arguments)
+            else:
+                output = self._make_first_call(model, arguments)
+        if not output.leaves and not self.has_free_outputs:
             raise SaveError(f"member '{model.name}' returns no array or tensor")
-        return Flat(structure, arrays)
+        return output
+
+    def _call_model(self, model: Model, arguments: Flat) -> Flat:
+        call = self.calls[model.name]
+        return Flat(*call_model(model.model, call, arguments.copy_value(), keeps_objects=self.has_free_outputs))
+
+    def _make_first_call(self, model: Model, arguments: Flat) -> Flat:
+        """Choose a member's calling convention. A module gets gradients only if it fails without them."""
+        call = model.choose_call(arguments.copy_value())
+        self.calls[model.name] = call
+        try:
+            return self._call_model(model, arguments)
+        except RuntimeError as error:
+            lacks_gradients = call.is_torch and "grad" in str(error)
+            if not lacks_gradients:
+                raise
+        self.calls[model.name] = call.model_copy(update={"library": "torch-autograd"})
+        return self._call_model(model, arguments)
 
     def combine(self, sample: Sample, outputs: Mapping[str, Flat], rows: Sequence[int] | None = None) -> list[Result]:
         """Return the result of each record, or only of these rows."""

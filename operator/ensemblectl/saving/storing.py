@@ -83,6 +83,8 @@ def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
     if task.layout.is_serialized:
         part = "arguments or its output do" if task.layout.arguments.is_serialized else "output does"
         raise UnsuitableError(f"it is called for one record at a time, because its {part} not fit rows of tensors")
+    if task.layout.call.needs_autograd:
+        raise UnsuitableError("its forward pass computes gradients")
     if task.model.kind is Kind.TORCH:
         from ensemblectl.saving.writers import networks  # it imports torch
 

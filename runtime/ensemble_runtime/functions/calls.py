@@ -20,10 +20,10 @@ from ensemble_runtime.transforms.base import Array
 
 def call_model(model: Any, call: Call, arguments: Any, *, keeps_objects: bool = False) -> tuple[Structure, list[Array]]:
     """Return the structure and the arrays of a model's output; see `flatten_output`."""
-    if call.library == "torch":
+    if call.is_torch:
         import torch
 
-        with torch.no_grad():
+        with torch.set_grad_enabled(call.needs_autograd):
             output = pass_arguments(model, call, _convert_leaves(arguments, call))
     elif call.library == "keras":
         converted = _convert_leaves(arguments, call)
@@ -57,10 +57,13 @@ def _convert_leaves(arguments: Any, call: Call) -> Any:
         is_table = find_form(leaf) in (Form.FRAME, Form.SERIES)
         values = leaf.to_numpy(np.float64, na_value=np.nan) if is_table else to_array(leaf)
         values = np.array(values, call.float_dtype if values.dtype.kind == "f" else None, order="C")
-        if call.library == "torch" and values.dtype.kind != "O":
+        if call.is_torch and values.dtype.kind != "O":
             import torch
 
-            converted.append(torch.from_numpy(values))
+            tensor = torch.from_numpy(values)
+            if call.needs_autograd and tensor.is_floating_point():
+                tensor.requires_grad_()  # the preprocessing may have set that, but only the values travel
+            converted.append(tensor)
         else:
             converted.append(leaf if values.dtype.kind == "O" else values)
     return rebuild(structure, converted)

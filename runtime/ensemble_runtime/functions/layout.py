@@ -101,13 +101,24 @@ class Record(_Stored):
 class Call(_Stored):
     """The way to call a model with the result of its preprocessing function."""
 
-    library: Literal["torch", "keras", "xgboost-booster", "python"]
+    library: Literal["torch", "torch-autograd", "keras", "xgboost-booster", "python"]
+    """With "torch-autograd", a module computes gradients in its forward pass, such as forces or a saliency map."""
     method: str | None = None
     """None if the model itself is called."""
     takes_keywords: bool = False
     """Whether a mapping holds keyword arguments. Otherwise it is the only argument."""
     float_dtype: str | None = None
     """For a network: the dtype to which its floating-point arguments are converted."""
+
+    @property
+    def is_torch(self) -> bool:
+        """Whether the model is a torch module."""
+        return self.library in ("torch", "torch-autograd")
+
+    @property
+    def needs_autograd(self) -> bool:
+        """Whether the model fails without gradients."""
+        return self.library == "torch-autograd"
 
 
 class FunctionLayout(_Stored):

@@ -237,7 +237,9 @@ def mark_attributes(structure: Structure) -> list[bool]:
 
 
 def pad_rows(values: Array, count: int) -> Array:
-    """Repeat the last row up to a count, because every row of the pipeline goes to every member."""
+    """Repeat the last row, or else zeros, up to a count, because every row of the pipeline goes to every member."""
+    if not len(values):
+        return np.zeros((count, *values.shape[1:]), values.dtype)
     return values if len(values) >= count else values.take(np.arange(count), axis=0, mode="clip")
 
 

@@ -27,7 +27,7 @@ class SavedTorchCallable(SavedCallable):
         if context.device == "cpu":
             return
         call = self._layout.call
-        if call.library == "torch":
+        if call.is_torch:
             _move_module(self._model, context.device)
         if call.method is None:
             self._model = partial(_call_on_gpu, self._model, context)

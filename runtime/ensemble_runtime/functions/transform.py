@@ -108,10 +108,13 @@ class _Functions(Transform[FunctionsOptions]):
 
     def _check_row_count(self, member: MemberLayout, rows: Tensors, records: int) -> None:
         counts = {len(np.atleast_1d(rows[name])) for name in member.arguments.tensors}
-        if counts == {0}:
-            raise InvalidItemError("the preprocessing returned no rows for this item")
         # Without `packs_rows`, a member that runs alone could not see the rows of an item together.
         needs_single_rows = member.runs_alone or self.layout.takes_frames
+        # A network returns no rows for no rows, so it computes a row of padding. Other models may do anything.
+        is_network = member.call.is_torch or member.call.library == "keras"
+        accepts_no_rows = is_network and self._combine is not None and not needs_single_rows
+        if counts == {0} and not accepts_no_rows:
+            raise InvalidItemError(f"the preprocessing returned no rows for this item; {_SAVE_AGAIN}")
         if len(counts) > 1 or (needs_single_rows and counts != {records}):
             listed = " and ".join(map(str, sorted(counts)))
             raise TransformError(f"member '{member.name}' gets {listed} rows, unlike for the sample; {_SAVE_AGAIN}")
@@ -262,7 +265,7 @@ class _RowsOfItem(Split):
 
     def __init__(self, functions: _Functions, items: Items, rows: Tensors) -> None:
         self._counts = {name: len(values) for name, values in rows.items()}
-        self.count = max(self._counts.values())
+        self.count = max(1, *self._counts.values())
         self._functions = functions
         self._items = items
         self._rows = {name: pad_rows(values, self.count) for name, values in rows.items()}
@@ -280,10 +283,10 @@ class _RowsOfItem(Split):
         by_row = [self._outputs[row] for row in range(self.count)]
         outputs = {}
         for member in self._functions.layout.members:
-            own_rows = by_row[: self._counts[member.arguments.tensors[0]]]
+            count = self._counts[member.arguments.tensors[0]]
             for tensor in member.output.tensors:
                 name = format_member_output(tensor, member.member)
-                outputs[name] = np.stack([row[name] for row in own_rows])
+                outputs[name] = np.stack([row[name] for row in by_row])[:count]
         try:
             return take_row(self._functions.make_results(self._items, outputs), 0)
         finally:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.backends.registry import detect_format, get_backend
 from ensemble_runtime.backends.trees.backend import TabularBackend
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
@@ -17,6 +17,7 @@ from ensemble_runtime.backends.trees.sklearn import describe_estimator
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Member, ModelFormat
 from ensemble_runtime.config.model_description import LastOperator
+from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.functions.layout import Form
 from ensemblectl.authoring.columns import is_category_use
 from ensemblectl.saving.definition import Kind, Model
@@ -113,6 +114,10 @@ def _write_pickle(task: Task) -> StoredMember:
     pickled = pickle_estimator(_copy_as_it_predicts(task.model.model))
     path = task.make_path(".pkl")
     path.write_bytes(pickled.content)
+    try:
+        detect_format(path)  # the server does that too
+    except ModelInvalidError as error:
+        raise UnsuitableError("it holds no estimator of scikit-learn or of a boosting library") from error
     source = {"format": ModelFormat.SKLEARN, "allow_pickle": True, "trained_with": pickled.header.pins}
     return StoredMember(path, source, settings, features=features)
 
