@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import cloudpickle
@@ -133,6 +133,10 @@ def _read_light_attributes(model: Any, names: set[str]) -> dict[str, Any]:
             is_library_method = isinstance(value, MethodType) and not is_user_module(inspect.getmodule(value))
             if not (name.startswith("__") or has_weights or is_library_method):
                 attributes[name] = value
+    if "parameters" in names and "device" in names:  # as in `next(model.parameters()).device`
+        with suppress(AttributeError, TypeError):
+            weights = [SimpleNamespace(device=weight.device, dtype=weight.dtype) for weight in model.parameters()]
+            attributes["parameters"] = partial(iter, weights)
     return attributes
 
 

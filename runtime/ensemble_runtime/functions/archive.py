@@ -21,6 +21,7 @@ from ensemble_runtime.devices.placement import ON_CPU, Placement, load_pickle
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.functions.settings import Settings, apply_settings
 from ensemble_runtime.util.installation import is_image
+from ensemble_runtime.util.optional_dependencies import preload
 from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
 from ensemble_runtime.versions.pins import PYTHON, SCIKIT_LEARN, normalize_name, to_versions
 
@@ -103,6 +104,8 @@ def read_archive(
             objects = load_pickle(file, placement)
     except ImportError as error:
         raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
+    if "torch" in to_versions(header.pins):
+        preload(["torch"])  # `apply_placement` needs it before a function imports it
     apply_settings(header.settings, _list_used_modules(header))
     module_globals = [vars(module) for module in objects[MODULES_KEY].values()]
     limit_estimator_threads([objects, module_globals], threads)

@@ -27,6 +27,8 @@ def call_model(model: Any, call: Call, arguments: Any, *, keeps_objects: bool = 
             output = pass_arguments(model, call, _convert_leaves(arguments, call))
     elif call.library == "keras":
         converted = _convert_leaves(arguments, call)
+        if isinstance(converted, dict):  # Keras 3 takes a subclass for a single input
+            converted = dict(converted)
         output = model(list(converted) if isinstance(converted, tuple) else converted, training=False)
     elif call.library == "xgboost-booster":
         import xgboost
