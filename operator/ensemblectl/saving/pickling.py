@@ -259,6 +259,8 @@ def _index_members(members: Sequence[Model]) -> dict[int, str]:
 
 def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:
     for leaf in (leaf for value in values for leaf in value.leaves):
+        if any("pyarrow" in column.dtype for column in leaf.columns):
+            yield "pyarrow"
         if leaf.columns:
             yield "pandas"
         elif leaf.form is Form.TORCH:

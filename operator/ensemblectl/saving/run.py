@@ -22,7 +22,7 @@ from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.functions.archive import write_archive
-from ensemble_runtime.functions.layout import CLASSES_KEY, Record
+from ensemble_runtime.functions.layout import CLASSES_KEY, Form, Leaf, Record, Structure, Value
 from ensemble_runtime.tables.frames import find_time_zone, has_pandas_values
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
@@ -335,10 +335,14 @@ class _Writer:
         }
         needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)
         needs_pandas |= any(map(has_pandas_values, layout.record.columns))
+        values = [function.arguments for function in layout.functions]
+        if layout.takes_frames:  # its dtypes may need a package
+            frame = Leaf(form=Form.FRAME, columns=layout.record.columns)
+            values.append(Value(structure=Structure(kind="leaf"), leaves=(frame,)))
         pickled = pickle_objects(
             "the functions",
             objects,
-            [function.arguments for function in layout.functions],
+            values,
             members=definition.models,
             needs_pandas=needs_pandas,
         )

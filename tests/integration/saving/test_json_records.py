@@ -242,3 +242,9 @@ def test_identifiers_and_labels_stay_integers(tmp_path):
     assert options["inputs"][0]["columnTypes"] == ["Integer", "Float"]
     assert [output["datatype"] for output in options["outputs"]] == ["INT64"] * 3
     assert options["outputs"][2]["shape"] == [-1]
+
+
+def test_arrow_dtypes_record_their_package(tmp_path):
+    data = pd.DataFrame({"x": [1.0, 2.0]}, dtype="double[pyarrow]")
+    manifest = save(tmp_path, lambda frame: frame.to_numpy(float), None, data, batched=True)
+    assert "pyarrow==" in manifest.read_text()
