@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
+from typing import NamedTuple
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.status import ABORT, IN_PLACE, PROMOTE, RolloutPhase
@@ -60,8 +61,22 @@ _KILLED = 137
 """The exit code of a container that the kernel killed, usually for lack of memory."""
 _ABORTED = "the rollout was aborted by hand"
 
-_Configs = Mapping[tuple[int, int], tuple[PodPlan, RuntimeConfig]]
-"""The part and the configuration of each pod, by replica and shard."""
+
+class _Place(NamedTuple):
+    """A pod's position in its ensemble. Shard 0 is the head."""
+
+    replica: int
+    shard: int
+
+
+class _PodConfig(NamedTuple):
+    """A pod's part of the plan, and its runtime's configuration."""
+
+    part: PodPlan
+    config: RuntimeConfig
+
+
+_Configs = Mapping[_Place, _PodConfig]
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +142,7 @@ def _withdraw_candidates(pods: Mapping[str, ManagedPod]) -> dict[str, labels.Lab
 
 def _render(ensemble: InferenceEnsemble, digests: Mapping[str, str], plans: Mapping[int, Plan]) -> _Configs:
     return {
-        (replica, part.index): (part, config)
+        _Place(replica, part.index): _PodConfig(part, config)
         for replica, plan in plans.items()
         for part, config in build_pod_configs(ensemble, plan, digests)
     }
@@ -139,11 +154,12 @@ def _find_superseded(
     """Return the record of an earlier rollout of this spec revision, and those of others that have never served."""
     others = [stored for stored in history if stored is not current]
     earlier = next((stored for stored in others if stored.spec_revision == spec_revision), None)
-    return earlier, tuple(stored for stored in others if stored is not earlier and not stored.served)
+    unserved = (stored for stored in others if not stored.served)
+    return earlier, tuple(stored for stored in unserved if stored is not earlier)
 
 
-def _locate(pod: ManagedPod) -> tuple[int, int]:
-    return pod.replica, int(pod.labels.get(labels.SHARD, 0))
+def _locate(pod: ManagedPod) -> _Place:
+    return _Place(pod.replica, int(pod.labels.get(labels.SHARD, 0)))
 
 
 @dataclass
@@ -161,19 +177,21 @@ class _UpdateBuilder:
     @cached_property
     def pods(self) -> dict[str, ManagedPod]:
         """The pods that follow the effective spec."""
-        return {
-            name: pod
-            for name, pod in sorted(self.all_pods.items())
-            if pod.revision == self.decision.rollout.pod_revision
-            and labels.UPDATE in pod.annotations
-            and not pod.deleting
-        }
+        pods = {}
+        for name, pod in sorted(self.all_pods.items()):
+            is_current = pod.revision == self.decision.rollout.pod_revision
+            if is_current and labels.UPDATE in pod.annotations and not pod.deleting:
+                pods[name] = pod
+        return pods
 
     @cached_property
     def ready(self) -> dict[str, PodReport]:
         """The report of each ready head among them. Shards combine nothing, and only their head can reach them."""
-        heads = (name for name, pod in self.pods.items() if pod.ready and pod.is_head)
-        return {name: self.reports.get(name, PodReport()) for name in heads}
+        reports = {}
+        for name, pod in self.pods.items():
+            if pod.ready and pod.is_head:
+                reports[name] = self.reports.get(name, PodReport())
+        return reports
 
     @cached_property
     def configs(self) -> _Configs:
@@ -211,25 +229,27 @@ class _UpdateBuilder:
     def _annotate(self, candidate: str = "", analysis: Analysis | None = None) -> dict[str, labels.Labels]:
         """Return the annotations that give the pods the effective version, and offer the ready ones a candidate."""
         version = self.decision.rollout.version or ""
-        found = _withdraw_candidates(
-            {n: pod for n, pod in self.all_pods.items() if not candidate or n not in self.pods}
-        )
+        without_candidate = self.all_pods
+        if candidate:
+            without_candidate = {name: pod for name, pod in self.all_pods.items() if name not in self.pods}
+        annotations = _withdraw_candidates(without_candidate)
         for name, pod in self.pods.items():
-            has = labels.parse_versions(pod.annotations)
-            offered = candidate if name in self.ready or has[1] == candidate else ""
-            if has == (version, offered):  # checked first, because `self.configs` is expensive to build
-                continue
-            if (place := _locate(pod)) not in self.configs and not place[1]:  # all heads have the same settings
+            pod_version, pod_candidate = labels.parse_versions(pod.annotations)
+            offered = candidate if name in self.ready or pod_candidate == candidate else ""
+            if (pod_version, pod_candidate) == (version, offered):
+                continue  # checked first, because `self.configs` is expensive to build
+            place = _locate(pod)
+            if place not in self.configs and place.shard == 0:  # all heads have the same settings
                 place = min(self.configs, default=place)
             if place not in self.configs:
                 continue
             update = Update(
-                current=self._build_version(pod, self.configs[place][1], version),
-                candidate=self._build_version(pod, self.candidate_configs[place][1], offered) if offered else None,
+                current=self._build_version(pod, self.configs[place].config, version),
+                candidate=self._build_version(pod, self.candidate_configs[place].config, offered) if offered else None,
                 analysis=analysis if offered else None,
             )
-            found[name] = labels.annotate_update(update)
-        return found
+            annotations[name] = labels.annotate_update(update)
+        return annotations
 
     def _build_version(self, pod: ManagedPod, config: RuntimeConfig, version_id: str) -> Version:
         """Return a version for a pod, with its fitted fields only if the pod needs them.
@@ -282,8 +302,11 @@ class _UpdateBuilder:
 
     def _is_profiling(self) -> bool:
         """Return whether a model of the candidate is being profiled, or is about to be."""
-        profiles = (one for one in self.decision.profiling.background if one.last_error is None and one.problem is None)
-        return any(profile.device or profile.measuring for profile in profiles)
+        for profile in self.decision.profiling.background:
+            is_healthy = profile.last_error is None and profile.problem is None
+            if is_healthy and (profile.device or profile.measuring):
+                return True
+        return False
 
     def _has_candidate(self, name: str) -> bool:
         return bool(self.pods[name].annotations.get(labels.CANDIDATE))
@@ -340,12 +363,12 @@ class _UpdateBuilder:
         loads: dict[str, None] = {}
         pods = {_locate(pod): pod for pod in self.pods.values()}
         for place, (part, config) in self.configs.items():
-            change = check_in_place(config, desired := self.candidate_configs[place][1])
+            change = check_in_place(config, desired := self.candidate_configs[place].config)
             if change.reason:
                 return change.reason, ()
             if place in pods and not self._fits_annotations(config, desired, pods[place]):
                 return "the two versions are too large for a pod's annotations", ()
-            plan = self.decision.placement.plans[place[0]]
+            plan = self.decision.placement.plans[place.replica]
             summed = {member for cells in list_summing_gpu_groups(part, plan, config) for _, member, _ in cells}
             if summed.intersection(change.loads):
                 return "a fused group with large outputs needs the memory of running requests to load on a GPU", ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
@@ -35,6 +36,13 @@ from ensemble_operator.manifests.transforms import get_transform_key
 _RESTARTED_AT = "restartedAt"
 
 
+class SpecHashes(NamedTuple):
+    """The hashes of a spec whose digests are all known."""
+
+    version: VersionId
+    spec_revision: SpecRevision
+
+
 @dataclass(frozen=True, slots=True)
 class Selection:
     """The effective spec, and how it is rolled out."""
@@ -57,9 +65,7 @@ class VersionSelector:
     parse: Callable[[str], EnsembleSpec | None]
     """Parses an earlier spec. It returns None if that is incompatible with this operator, or not allowed."""
 
-    def select(
-        self, spec: EnsembleSpec, digests: Mapping[str, str], hashes: tuple[VersionId, SpecRevision] | None
-    ) -> Selection:
+    def select(self, spec: EnsembleSpec, digests: Mapping[str, str], hashes: SpecHashes | None) -> Selection:
         """Return the spec to serve for a valid desired spec. `hashes` is None while one of its digests is unknown."""
         if hashes is None:
             return Selection(spec, RolloutDecision(digests))
@@ -168,11 +174,11 @@ class VersionSelector:
             return _with_desired(selection, desired.rollout.candidate, desired.rollout.rollback)
         return _with_desired(selection, PendingSpec(desired.spec, desired.rollout.digests, desired.rollout.state))
 
-    def check_pinned_image(self, spec: EnsembleSpec, hashes: tuple[VersionId, SpecRevision] | None) -> str | None:
+    def check_pinned_image(self, spec: EnsembleSpec, hashes: SpecHashes | None) -> str | None:
         """Return why the spec's own image cannot serve it, if that is known to have an earlier release's runtime."""
         image = spec.placement.image
         stored = None if image is None else find_last_good(self.history)
-        if stored is None or (hashes is not None and hashes[1] == stored.spec_revision):
+        if stored is None or (hashes is not None and hashes.spec_revision == stored.spec_revision):
             return None
         release = UNRECORDED_RELEASE if stored.runtime is None else stored.runtime.release
         good = self._restore(stored, spec) if release < CURRENT_RELEASE else None
@@ -200,15 +206,19 @@ class VersionSelector:
         failure = RolloutFailure.of(spec, failed.failure.message)
         return _with_desired(selection, rollback=Rollback(failed.spec_revision, failure))
 
-    def _hold_for_on_delete(self, spec: EnsembleSpec, hashes: tuple[VersionId, SpecRevision]) -> Selection | None:
+    def _hold_for_on_delete(self, spec: EnsembleSpec, hashes: SpecHashes) -> Selection | None:
         """Return the last good spec if a replica was lost with its node. OnDelete waits until a user deletes pods."""
         if spec.rollout.strategy is not Strategy.ON_DELETE or not self.unavailable_nodes:
             return None
         version, spec_revision = hashes
-        replaced = {pod.replica for pod in self.pods if pod.serving and not self._is_lost(pod)}
-        # A pod that Kubernetes evicted from its node stays Terminating, and counts until it has a successor.
-        counted = (pod for pod in self.pods if pod.pod_revision and (pod.serving or pod.replica not in replaced))
-        lost_versions = {pod.version for pod in counted if self._is_lost(pod)}
+        serving = (pod for pod in self.pods if pod.serving)
+        replaced = {pod.replica for pod in serving if not self._is_lost(pod)}
+        lost_versions = set()
+        for pod in self.pods:
+            # A pod that Kubernetes evicted from its node stays Terminating, and counts until it has a successor.
+            is_counted = pod.serving or pod.replica not in replaced
+            if pod.pod_revision and is_counted and self._is_lost(pod):
+                lost_versions.add(pod.version)
         good = self._restore(find_last_good(self.history, spec_revision), spec)
         # If pods of the new version were lost, a user has already started the rollout.
         if good is None or good.version == version or lost_versions != {good.version}:
@@ -299,8 +309,10 @@ def _choose_pod_revision(
     if good is not None and good.version != version:
         taken.add(good.record.pod_revision)
     running = {pod.pod_revision for pod in pods if pod.version == version} - taken
-    if stored is not None and (stored.pod_revision in running or not (running and stored.served)):
-        return stored.pod_revision
+    if stored is not None:
+        runs_in_other_pods = bool(running) and stored.pod_revision not in running
+        if not (stored.served and runs_in_other_pods):
+            return stored.pod_revision
     if running:
         return min(running)
     if good is not None and good.version == version:

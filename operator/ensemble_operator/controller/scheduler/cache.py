@@ -17,6 +17,7 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.adoption import AdoptedPod, adopt_pod
 from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.controller.rollout.strategy import Slot
+from ensemble_operator.controller.rollout.versions import SpecHashes
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import (
     Demand,
@@ -25,7 +26,13 @@ from ensemble_operator.controller.scheduler.demand import (
     is_served_by_others,
 )
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
-from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlacement, index_cells
+from ensemble_operator.controller.scheduler.request import (
+    NO_OVERHEAD,
+    PodOverhead,
+    Replica,
+    ReplicaPlacement,
+    index_cells,
+)
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import list_gpu_resources
@@ -48,7 +55,7 @@ from ensemble_operator.inventory.usage import collect_broken_devices, collect_he
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
 from ensemble_operator.manifests.replica import compute_gpu_pod_memory
-from ensemble_operator.manifests.revision import SpecRevision, VersionId, hash_spec_revision, hash_version
+from ensemble_operator.manifests.revision import SpecRevision, hash_spec_revision, hash_version
 from ensemble_operator.planner import Fold, Plan, Problem, with_folds, with_loads, with_pairs
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.variants.partitioning import is_pair
@@ -247,7 +254,7 @@ class EnsembleMemory:
     """The nodes on which it last served."""
     preemptor: str | None = None
     """The ensemble that preempted it, or an empty string. None until it is recovered from the status."""
-    hashes: _Cached[tuple[VersionId, SpecRevision]] | None = None
+    hashes: _Cached[SpecHashes] | None = None
     """The inputs and the result of `get_hashes`."""
     restored: dict[str, EnsembleSpec | InvalidSpec] = field(default_factory=dict)
     """The results of `parse_restored`."""
@@ -360,7 +367,7 @@ class SchedulerCache:
         """The last valid static inventory."""
         self._parsed = EnsembleParser()
         self._adopted: dict[str, _Cached[AdoptedPod | None]] = {}
-        self._injected: dict[str, tuple[int, int]] = {}
+        self._injected: dict[str, PodOverhead] = {}
         """Injected resource requests by namespace."""
         self._tables: dict[str, _Cached[dict[RowSize, ProfileTables]]] = {}
 
@@ -429,27 +436,27 @@ class SchedulerCache:
                 known[key] = compute_gpu_pod_memory(ensemble, placed.plan, demand.digests)
             except EnsembleError:  # the reconciler reports it when it renders the pods
                 known[key] = {}
-        return {node: size + demand.injected[1] for node, size in known[key].items()}
+        return {node: size + demand.injected.memory_bytes for node, size in known[key].items()}
 
-    def get_hashes(
-        self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
-    ) -> tuple[VersionId, SpecRevision]:
+    def get_hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> SpecHashes:
         """Return the version and the spec revision of a spec."""
         memory, inputs = self.ensembles[record.uid], (record.document, tuple(digests.items()))
         if memory.hashes is None or memory.hashes.inputs != inputs:
-            hashes = (hash_version(spec, digests), hash_spec_revision(spec, digests))
+            hashes = SpecHashes(hash_version(spec, digests), hash_spec_revision(spec, digests))
             memory.hashes = _Cached(inputs, hashes)
         return memory.hashes.result
 
-    def get_injected(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
+    def get_injected(self, namespace: str, pods: Iterable[AdoptedPod]) -> PodOverhead:
         """Return the millicores and bytes that admission injects into pods of a namespace.
 
         The value comes from the existing pods, and is kept while there are none.
         """
         found = [pod.injected for pod in pods]
         if found:
-            self._injected[namespace] = max(millis for millis, _ in found), max(size for _, size in found)
-        return self._injected.get(namespace, (0, 0))
+            self._injected[namespace] = PodOverhead(
+                millis=max(millis for millis, _ in found), memory_bytes=max(size for _, size in found)
+            )
+        return self._injected.get(namespace, NO_OVERHEAD)
 
     def build_inventory(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod], top_priority: int | None) -> Inventory:
         """Build the cluster's inventory, including planned nodes.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
@@ -37,7 +37,7 @@ from ensemble_operator.controller.decision import (
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
-from ensemble_operator.controller.rollout.versions import Selection, VersionSelector
+from ensemble_operator.controller.rollout.versions import Selection, SpecHashes, VersionSelector
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
 from ensemble_operator.controller.scheduler.avoidance import (
     cancel_failed_moves,
@@ -68,6 +68,7 @@ from ensemble_operator.controller.scheduler.draft import (
     NO_CAPACITY,
     WAKING,
     Draft,
+    DraftRequest,
     Frozen,
     cannot_wake,
     count_replicas,
@@ -103,6 +104,7 @@ from ensemble_operator.controller.scheduler.ranking import Ranker
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
     Holdings,
+    LivePod,
     Replica,
     Surroundings,
     index_cells,
@@ -124,7 +126,6 @@ from ensemble_operator.inventory.prices import compute_node_prices
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
-from ensemble_operator.manifests.revision import SpecRevision, VersionId
 from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
@@ -302,7 +303,9 @@ class _SchedulingCycle:
         if memory.is_resuming and blocked.decision.profiling.missing:
             return None  # no pod was lost, and the old version would take the device that profiling needs
         pods = self._pods.by_owner[record.uid]
-        present = memory.replica_indices or {pod.replica for pod in pods if pod.serving}
+        present = memory.replica_indices
+        if not present:
+            present = frozenset(pod.replica for pod in pods if pod.serving)
         try:
             selection = self._build_selector(record).select_fallback(blocked.selection, max(1, len(present)))
             if selection is None or not (self._has_inventory or selection.spec.devices.simulated):
@@ -374,7 +377,8 @@ class _SchedulingCycle:
             shortage=Shortage(supply=offer.supply),
         )
         if rollout.candidate is not None or table is not measured:
-            held = (device for pod in pods if pod.serving for device in pod.devices)
+            serving = (pod for pod in pods if pod.serving)
+            held = (device for pod in serving for device in pod.devices)
             decision = self._add_new_models(namespace, decision, spec, (*held, *offer.kinds), measured)
         return Draft(decision, selection), _Context(record, constraints, offer, table, needed)
 
@@ -428,7 +432,7 @@ class _SchedulingCycle:
         request = self._build_request(demand, problem)
         if autoscaling is not None:
             request = keep_scale(demand, request, autoscaling)
-        return replace(draft, request=(demand, request))
+        return replace(draft, request=DraftRequest(demand, request))
 
     def _release_devices(self, draft: Draft, demand: Demand) -> Draft:
         """Return the draft of an ensemble with zero replicas. It lacks nothing, even if its nodes have been removed."""
@@ -457,7 +461,7 @@ class _SchedulingCycle:
         is_unreachable = not is_sizing and not self._scaler.has_sizes(uid)
         scaling = ScalingDecision(len(demand.replica_indices), None, is_sizing, is_unreachable)
         if not is_simulated:
-            return replace(draft.update(scaling=scaling), request=(demand, request))
+            return replace(draft.update(scaling=scaling), request=DraftRequest(demand, request))
         draft = self._plan_simulated(draft, demand, problem)
         options = self._scaler.list_options(demand, draft.decision.placement.plans)
         return draft.update(scaling=replace(scaling, options=options))
@@ -495,11 +499,10 @@ class _SchedulingCycle:
         if not fallbacks:
             return drafts, allocation, frozen
         trial, still_frozen = self._allocate(drafts | fallbacks)
-        better = {
-            key: fallback
-            for key, fallback in fallbacks.items()
-            if key in frozen or count_replicas(fallback, trial) > count_replicas(drafts[key], allocation)
-        }
+        better = {}
+        for key, fallback in fallbacks.items():
+            if key in frozen or count_replicas(fallback, trial) > count_replicas(drafts[key], allocation):
+                better[key] = fallback
         if not better:
             return drafts, allocation, frozen
         if len(better) < len(fallbacks):
@@ -547,7 +550,7 @@ class _SchedulingCycle:
             rejected=demand.stuck,
             broken=demand.broken,
             without_image=self._cache.ensembles[uid].update_without_image(demand.held, pods),
-            live_pods={(d.node, d.name): (self._pods.keys[p.uid][1], p.uid) for p in serving for d in p.devices},
+            live_pods=self._index_live_pods(serving),
             ready_pods=demand.ready_pods,
             pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
             legacy_problem=demand.legacy_problem,
@@ -556,6 +559,15 @@ class _SchedulingCycle:
         movable = find_movable_replicas(spec, pods, self._capacity.nodes)
         compute_memory = partial(self._cache.get_host_memory, demand)
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
+
+    def _index_live_pods(self, pods: Iterable[AdoptedPod]) -> dict[Slot, LivePod]:
+        by_slot = {}
+        for pod in pods:
+            _, name = self._pods.keys[pod.uid]
+            live_pod = LivePod(name, pod.uid)
+            for device in pod.devices:
+                by_slot[device.node, device.name] = live_pod
+        return by_slot
 
     def _find_missing_profiles(
         self,
@@ -660,20 +672,23 @@ class _SchedulingCycle:
         """
         quota = self._quota_left.get(namespace)
         unclaimable = frozenset() if quota is None else quota.unclaimable
-        return {
-            index: replica
-            for index, replica in replicas.items()
-            if not any((d.node, d.name) in self._pods.stuck_slots or d.gpu_slot in unclaimable for d in replica.devices)
-        }
+
+        def is_unusable(device: Device) -> bool:
+            return (device.node, device.name) in self._pods.stuck_slots or device.gpu_slot in unclaimable
+
+        return {index: replica for index, replica in replicas.items() if not any(map(is_unusable, replica.devices))}
 
     def _find_avoided_nodes(self, uid: str, *, is_profiling: bool = False) -> frozenset[str]:
         return find_avoided_nodes(uid, self._cluster, self._pods, self._inventory.nodes, is_profiling=is_profiling)
 
     def _find_unavailable_nodes(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Return the nodes of these pods that are deleted or NotReady."""
-        nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
-        existing = self._capacity.nodes
-        return frozenset(name for name in nodes if name not in existing or not existing[name].ready)
+        unavailable = set()
+        for name in _collect_nodes(pods):
+            node = self._capacity.nodes.get(name)
+            if node is None or not node.ready:
+                unavailable.add(name)
+        return frozenset(unavailable)
 
     def _plan_simulated(self, draft: Draft, demand: Demand, problem: Problem) -> Draft:
         """Plan on simulated devices. They are unlimited, so each replica gets all of them."""
@@ -779,19 +794,27 @@ class _SchedulingCycle:
         if spec.devices.simulated or not any(member.partition for member in spec.members):
             return set()
         left = self._capacity.clone()
-        own = {(d.node, d.name) for pod in self._pods.by_owner[record.uid] if not pod.serving for d in pod.devices}
-        left.claim(d for d in self._pods.held_devices if (d.node, d.name) not in own)
+        reusable: set[Slot] = set()
+        for pod in self._pods.by_owner[record.uid]:
+            if not pod.serving:
+                reusable.update((device.node, device.name) for device in pod.devices)
+        left.claim(device for device in self._pods.held_devices if (device.node, device.name) not in reusable)
         return list_free_pair_types(left, constraints)
 
     def _build_constraints(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""
         claims = {*list_ensemble_claims(spec), *list_log_claims(spec.serving), self._scheduler.cache_claim} - {""}
         claims.update(spec.placement.claims)
-        found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
-        reaches = [volume.reach for volume in found if volume.reach is not None]
-        ready = [p for p in self._pods.by_owner[self._cluster.state.ensembles[key].uid] if p.serving and p.ready]
-        if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
-            reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
+        namespace, _ = key
+        volumes = []
+        for claim in sorted(claims):
+            if volume := self._cluster.volumes.get((namespace, claim)):
+                volumes.append(volume)
+        reaches = [volume.reach for volume in volumes if volume.reach is not None]
+        pods = self._pods.by_owner[self._cluster.state.ensembles[key].uid]
+        ready_nodes = sorted(_collect_nodes(pod for pod in pods if pod.is_available))
+        if ready_nodes:  # a single-node volume is attached there already
+            reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in volumes if volume.one_node]
         constraints, priority_class = build_constraints(spec, tuple(reaches)), self._ranker.get_priority_class(spec)
         constraints = replace(constraints, gpu_images=list_usable_builds(spec.placement, self._scheduler.gpu_images))
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
@@ -801,24 +824,35 @@ class _SchedulingCycle:
 
     def _build_overview(self) -> ClusterOverview:
         used = {d.gpu_slot for d in self._pods.held_devices}
-        tally = Counter(
-            (d.type, "used" if (d.node, d.name) in used else "free")
-            for n in self._inventory.nodes
-            for d in n.devices
-            if n.pool is None and ((d.node, d.name) in used or not n.occupants or not self._capacity.get_occupant(d))
-        )
+        tally: dict[tuple[str, str], int] = defaultdict(int)
+        for node in self._inventory.nodes:
+            if node.pool is not None:
+                continue  # it does not exist yet
+            for device in node.devices:
+                if (device.node, device.name) in used:
+                    tally[device.type, "used"] += 1
+                elif not node.occupants or not self._capacity.get_occupant(device):
+                    tally[device.type, "free"] += 1
         needs_cycle = self._needs_cycle or any(decision.scaling.is_sizing for decision in self._decisions.values())
         prices = compute_node_prices(self._inventory.nodes)
         return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle, prices)
 
 
-def _check_against_served(
-    selector: VersionSelector, spec: EnsembleSpec, hashes: tuple[VersionId, SpecRevision] | None
-) -> Blocker | None:
+def _collect_nodes(pods: Iterable[AdoptedPod]) -> set[str]:
+    """Return the nodes of these pods' devices, apart from simulated ones."""
+    nodes = set()
+    for pod in pods:
+        for device in pod.devices:
+            if device.kind is not DeviceKind.SIMULATED:
+                nodes.add(device.node)
+    return nodes
+
+
+def _check_against_served(selector: VersionSelector, spec: EnsembleSpec, hashes: SpecHashes | None) -> Blocker | None:
     """Return why a valid spec cannot follow the one that has served."""
     if unsupported := selector.check_pinned_image(spec, hashes):
         return Blocker(BlockReason.OLD_RUNTIME, unsupported)
-    if change := selector.find_breaking_change(spec, hashes[1] if hashes else None):
+    if change := selector.find_breaking_change(spec, hashes.spec_revision if hashes else None):
         message = f"spec: {change}, which would break clients of the endpoint and needs another ensemble"
         return Blocker(BlockReason.INVALID, message)
     return None
@@ -831,12 +865,12 @@ def _describe_unknown_digests(spec: EnsembleSpec, digests: Mapping[str, str]) ->
 
 def _list_autoscaled(cluster: ClusterIndex, cache: SchedulerCache) -> set[str]:
     """Return the UIDs of the ensembles whose scaling state is kept. An invalid edit does not discard it."""
-    specs = ((record.uid, cache.parse_spec(record)) for record in cluster.state.ensembles.values())
-    return {
-        uid
-        for uid, spec in specs
-        if isinstance(spec, InvalidSpec) or (spec.autoscaling is not None and not spec.suspend)
-    }
+    uids = set()
+    for record in cluster.state.ensembles.values():
+        spec = cache.parse_spec(record)
+        if isinstance(spec, InvalidSpec) or (spec.autoscaling is not None and not spec.suspend):
+            uids.add(record.uid)
+    return uids
 
 
 @dataclass

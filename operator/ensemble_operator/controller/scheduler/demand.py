@@ -19,11 +19,14 @@ from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.request import (
+    NO_OVERHEAD,
     DeviceRequest,
     Holdings,
     HostResources,
     MovePolicy,
+    PodOverhead,
     Rank,
+    ReadyPod,
     Replica,
     ReplicaDemand,
     ReplicaPlacement,
@@ -50,16 +53,24 @@ _DO_NOT_DISRUPT = "karpenter.sh/do-not-disrupt"
 
 def find_scheduled_replicas(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> frozenset[int]:
     """Return the replicas whose pods of this revision are all scheduled."""
-    current = [pod for pod in pods if pod.serving and pod.pod_revision == pod_revision]
-    return frozenset(pod.replica for pod in current) - {pod.replica for pod in current if not pod.bound}
+    replicas = set()
+    unscheduled = set()
+    for pod in pods:
+        if pod.serving and pod.pod_revision == pod_revision:
+            replicas.add(pod.replica)
+            if not pod.bound:
+                unscheduled.add(pod.replica)
+    return frozenset(replicas) - unscheduled
 
 
-def list_ready_pods(
-    pods: Iterable[AdoptedPod], pod_revision: PodRevision
-) -> tuple[tuple[int, str, tuple[Device, ...]], ...]:
+def list_ready_pods(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> tuple[ReadyPod, ...]:
     """Return the value of `Holdings.ready_pods`."""
-    ready = (pod for pod in pods if pod.serving and pod.ready)
-    return tuple((pod.replica, pod.plan if pod.pod_revision == pod_revision else "", pod.devices) for pod in ready)
+    ready = []
+    for pod in pods:
+        if pod.is_available:
+            plan_digest = pod.plan if pod.pod_revision == pod_revision else ""
+            ready.append(ReadyPod(pod.replica, plan_digest, pod.devices))
+    return tuple(ready)
 
 
 def find_stage_ratios(
@@ -67,7 +78,10 @@ def find_stage_ratios(
 ) -> tuple[StageRatios, bool]:
     """Return a cascade's stage ratios, observed or else as planned, and whether they have drifted for any replica."""
     by_age = sorted(pods, key=lambda pod: (pod.created, pod.reached))
-    planned = {pod.replica: pod.reached for pod in by_age if pod.serving and pod.spec_revision == spec_revision}
+    planned = {}
+    for pod in by_age:  # a replica's newest pod wins
+        if pod.serving and pod.spec_revision == spec_revision:
+            planned[pod.replica] = pod.reached
     if observed:
         return observed, any(have_ratios_drifted(planned.get(replica, ()), observed) for replica in replicas)
     return next((ratios for _, ratios in sorted(planned.items()) if ratios), ()), False
@@ -108,7 +122,7 @@ class Demand:
     """The nodes on which it last served."""
     slow: frozenset[int] = frozenset()
     """See `MovePolicy.slow`."""
-    injected: tuple[int, int] = (0, 0)
+    injected: PodOverhead = NO_OVERHEAD
     """Millicores and bytes that admission adds to a pod in its namespace."""
     reached: tuple[float, ...] = ()
     """The fraction of rows that reaches each cascade stage: observed, or else as planned."""
@@ -116,8 +130,7 @@ class Demand:
     """Whether the observed stage ratios have drifted from the planned ones."""
     no_surge: bool = False
     """Whether surging is disabled, because the API server has rejected an additional pod."""
-    ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
-    """See `Holdings.ready_pods`."""
+    ready_pods: tuple[ReadyPod, ...] = ()
     observed_rate: float | None = None
     """See `ReplicaDemand.observed_rate`."""
     peak_rate: float | None = None
@@ -218,9 +231,14 @@ def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes:
     if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
         return MovableReplicas()
     anywhere = notes.get(SAFE_TO_EVICT) == "true"
-    movable = [pod for pod in pods if pod.serving and pod.ready and pod.movable]
-    removable = [pod for pod in movable if anywhere or _is_on_removable_nodes(pod, nodes)]
-    return MovableReplicas(frozenset(pod.replica for pod in movable), frozenset(pod.replica for pod in removable))
+    movable = []
+    removable = []
+    for pod in pods:
+        if pod.is_available and pod.movable:
+            movable.append(pod.replica)
+            if anywhere or _is_on_removable_nodes(pod, nodes):
+                removable.append(pod.replica)
+    return MovableReplicas(frozenset(movable), frozenset(removable))
 
 
 def _is_on_removable_nodes(pod: AdoptedPod, nodes: Mapping[str, Node]) -> bool:
@@ -286,9 +304,10 @@ def build_request(
     )
 
 
-def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> tuple[int, int]:
+def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> PodOverhead:
     """Return the millicores and bytes that a pod requests for sidecars, logging, transforms and further gateways."""
-    (millis, size), serving = demand.injected, demand.spec.serving
+    millis, size = demand.injected
+    serving = demand.spec.serving
     upload_millis, upload_bytes = compute_uploader_requests(serving)
     writer_bytes = compute_writer_bytes(serving, has_transforms=bool(demand.spec.transforms))
     millis, size = millis + upload_millis, size + upload_bytes + writer_bytes
@@ -300,7 +319,9 @@ def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> tu
         millis += MILLIS * transform.cores
         size += transform.compute_memory(transform.count_workers(transform.cores))
     others = serving.gateway_count - 1
-    return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
+    millis += compute_extra_gateway_millis(serving.gateway_count)
+    size += others * 2 * serving.max_body_mib * MIB
+    return PodOverhead(millis, size)
 
 
 def _gpu_only_members(demand: Demand) -> dict[int, frozenset[str]]:
@@ -327,7 +348,8 @@ def leave_other_versions(
 
     A fallback must not undo the part of a rollout that works, so it leaves these pods as they are.
     """
-    ready = [pod for pod in pods if pod.serving and pod.ready and pod.replica in demand.replica_indices]
+    desired = (pod for pod in pods if pod.replica in demand.replica_indices)
+    ready = [pod for pod in desired if pod.is_available]
     current = {pod.replica for pod in ready if pod.pod_revision == pod_revision}
     others = frozenset(pod.replica for pod in ready) - current
     held = {index: replica for index, replica in demand.held.items() if index not in others}
@@ -337,7 +359,7 @@ def leave_other_versions(
 
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
     """Scale the `known` indices to `replicas`. Scaling down removes unready replicas first, then the highest."""
-    ready = {pod.replica for pod in pods if pod.serving and pod.ready}
+    ready = {pod.replica for pod in pods if pod.is_available}
     stay = sorted(known, key=lambda replica: (replica not in ready, replica))[:replicas]
     more = islice((number for number in count() if number not in known), replicas - len(stay))
     return frozenset((*stay, *more))
@@ -430,8 +452,12 @@ def find_stranded_replicas(
     if not lost:
         return frozenset(grant.stranded), frozenset()
     taken = frozenset((d.node, d.name) for replica in lost & demand.held.keys() for d in demand.held[replica].devices)
-    serving = (pod for pod in pods if pod.replica in lost and pod.serving and pod.ready)
-    stay = {pod.replica for pod in serving if taken.isdisjoint((d.node, d.name) for d in pod.devices)}
+    stay = set()
+    for pod in pods:
+        if pod.replica not in lost or not pod.is_available:
+            continue
+        if taken.isdisjoint((device.node, device.name) for device in pod.devices):
+            stay.add(pod.replica)
     return frozenset(grant.stranded) | stay, taken
 
 
@@ -439,22 +465,25 @@ def resolve_planned_nodes(replicas: Mapping[int, Replica], pods: Iterable[Adopte
     """Return the granted replicas with planned nodes replaced by the nodes that their pods were scheduled on."""
     if not any(device.awaits for replica in replicas.values() for device in replica.devices):
         return dict(replicas)
-    nodes = {get_pod_group(device): device.node for pod in pods if pod.bound for device in pod.devices}
+    scheduled = (pod for pod in pods if pod.bound)
+    nodes = {get_pod_group(device): device.node for pod in scheduled for device in pod.devices}
     return {number: _resolve_replica(replica, nodes) for number, replica in replicas.items()}
 
 
 def _resolve_replica(replica: Replica, nodes: Mapping[str, str]) -> Replica:
-    actual_nodes = {d.node: nodes[get_pod_group(d)] for d in replica.devices if d.awaits and get_pod_group(d) in nodes}
+    actual_nodes = {}
+    for device in replica.devices:
+        if device.awaits and get_pod_group(device) in nodes:
+            actual_nodes[device.node] = nodes[get_pod_group(device)]
     if not actual_nodes:
         return replica
-    return Replica(
-        tuple(_resolve_device(device, actual_nodes) for device in replica.devices),
-        {
-            (actual_nodes.get(node, node), device, member): size
-            for (node, device, member), size in replica.running.items()
-        },
-        replica.plan and _resolve_plan(replica.plan, actual_nodes),
-    )
+
+    devices = tuple(_resolve_device(device, actual_nodes) for device in replica.devices)
+    running = {}
+    for (node, device_name, member), batch_size in replica.running.items():
+        running[actual_nodes.get(node, node), device_name, member] = batch_size
+    plan = _resolve_plan(replica.plan, actual_nodes) if replica.plan else None
+    return Replica(devices, running, plan)
 
 
 def _resolve_plan(plan: Plan, actual_nodes: Mapping[str, str]) -> Plan:
@@ -489,30 +518,36 @@ def allocate_rolling(
         The allocation, and the frozen ensembles, each with the preemption that would help it.
     """
     managed = {(d.node, d.name): d for d in taken if d.kind is not DeviceKind.SIMULATED}
-    surge = {
-        key
-        for key, (demand, _) in requests.items()
-        if 0 < len(demand.outdated) <= demand.max_surge and demand.spec.rollout.strategy is not Strategy.RECREATE
-    }
+    surge = {key for key, (demand, _) in requests.items() if _can_surge(demand)}
     frozen: dict[ObjectKey, Nomination | None] = {}
     for _ in range(_MAX_ATTEMPTS):
-        attempt = [
-            _surge_request(demand, request) if key in surge else request
-            for key, (demand, request) in requests.items()
-            if key not in frozen
-        ]
+        attempt = []
+        for key, (demand, request) in requests.items():
+            if key not in frozen:
+                attempt.append(_surge_request(demand, request) if key in surge else request)
         allocation = allocate(attempt, _busy_devices(attempt, managed))
-        unplaced = {
-            key
-            for key, (demand, request) in requests.items()
-            if key not in frozen and demand.outdated - allocation.grants[request.key].plans.keys()
-        }
-        blocked = {k for k in unplaced - surge if allocation.grants[requests[k][1].key].preempted_by is None}
-        if not unplaced & surge and not blocked:
+
+        needs_retry = False
+        for key, (demand, request) in requests.items():
+            if key in frozen:
+                continue
+            grant = allocation.grants[request.key]
+            if demand.outdated <= grant.plans.keys():
+                continue
+            if key in surge:
+                surge.remove(key)
+                needs_retry = True
+            elif grant.preempted_by is None:  # freezing a preempted ensemble would give it its devices back
+                frozen[key] = grant.nomination
+                needs_retry = True
+        if not needs_retry:
             break
-        surge -= unplaced
-        frozen |= {key: allocation.grants[requests[key][1].key].nomination for key in blocked}
     return allocation, frozen
+
+
+def _can_surge(demand: Demand) -> bool:
+    """Return whether there are outdated replicas, and all their replacements may start beside them."""
+    return 0 < len(demand.outdated) <= demand.max_surge and demand.spec.rollout.strategy is not Strategy.RECREATE
 
 
 def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:
@@ -520,11 +555,18 @@ def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, 
 
     A GPU that has passed to another namespace, or between shared and exclusive use, belongs to its new holder.
     """
-    held = {
-        (d.node, d.name): d
-        for request in attempt
-        for replica in request.holdings.replicas.values()
-        for d in replica.devices
-    }
+    held = {}
+    for request in attempt:
+        for replica in request.holdings.replicas.values():
+            for device in replica.devices:
+                held[device.node, device.name] = device
     tenants = {device.gpu_slot: device.tenant for device in held.values()}
-    return tuple(d for slot, d in managed.items() if slot not in held and tenants.get(d.gpu_slot, d.tenant) == d.tenant)
+
+    busy = []
+    for slot, device in managed.items():
+        if slot in held:
+            continue
+        has_new_holder = tenants.get(device.gpu_slot, device.tenant) != device.tenant
+        if not has_new_holder:
+            busy.append(device)
+    return tuple(busy)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ensemble_operator.controller.decision import Blocker, BlockReason, Decision, Nomination, ObjectKey, Outcome
 from ensemble_operator.controller.rollout.versions import Selection
@@ -19,6 +19,13 @@ Frozen = Mapping[ObjectKey, Nomination | None]
 """The ensembles whose new revision does not fit, each with the preemption that would help it."""
 
 
+class DraftRequest(NamedTuple):
+    """An ensemble's demand, and the request to the allocator that was built from it."""
+
+    demand: Demand
+    device_request: DeviceRequest
+
+
 @dataclass(frozen=True, slots=True)
 class Draft:
     """An ensemble's decision before the allocation."""
@@ -26,7 +33,7 @@ class Draft:
     decision: Decision
     selection: Selection | None = None
     """None if the spec is invalid or suspended."""
-    request: tuple[Demand, DeviceRequest] | None = None
+    request: DraftRequest | None = None
     """Set if it needs devices."""
     deferred: Draft | None = None
     """While the last good spec wakes the ensemble, the draft of the desired one. It starts if only it has devices."""
@@ -64,7 +71,7 @@ def cannot_wake(draft: Draft, allocation: Allocation) -> bool:
     """Return whether the last good spec, which is to wake an ensemble, has no devices and awaits none."""
     if draft.deferred is None or draft.request is None:
         return False
-    grant = allocation.grants.get(draft.request[1].key)
+    grant = allocation.grants.get(draft.request.device_request.key)
     return grant is None or (not grant.plans and grant.nomination is None)
 
 
@@ -84,5 +91,8 @@ def explain_lack_of_capacity(key: ObjectKey, draft: Draft, allocation: Allocatio
 
 def count_replicas(draft: Draft, allocation: Allocation) -> int:
     """Return the number of replicas that have a plan, or that a fallback leaves running."""
-    plans = draft.decision.placement.plans if draft.request is None else allocation.grants[draft.request[1].key].plans
+    if draft.request is None:
+        plans = draft.decision.placement.plans
+    else:
+        plans = allocation.grants[draft.request.device_request.key].plans
     return len(plans) + len(draft.decision.shortage.stranded)

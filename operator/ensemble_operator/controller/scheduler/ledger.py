@@ -13,7 +13,7 @@ from typing import NamedTuple
 from ensemble_operator.api.cpu_types import make_cpu_type
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.quota import get_gpu_quota_name
-from ensemble_operator.controller.scheduler.request import DeviceRequest
+from ensemble_operator.controller.scheduler.request import DeviceRequest, PodOverhead
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
 from ensemble_operator.inventory.device import Device
@@ -185,11 +185,11 @@ class Ledger:
         self._bytes[node] -= size
         self._invalidate(node)
 
-    def add_pods(self, nodes: Iterable[str], overhead: tuple[int, int]) -> None:
-        """Book a new pod on each node, with `overhead` in millicores and bytes."""
+    def add_pods(self, nodes: Iterable[str], overhead: PodOverhead) -> None:
+        """Book a new pod on each node."""
         for node in nodes:
             self._pods[node] -= 1
-            self.book(node, *overhead)
+            self.book(node, overhead.millis, overhead.memory_bytes)
 
     def has_capacity(self, node: str, millis: int, size: int) -> bool:
         """Return whether a node has this many millicores and bytes free."""
@@ -293,8 +293,8 @@ class Ledger:
     def offers_for_new_pod(self, request: DeviceRequest) -> Mapping[str, Offer]:
         """Return the offer of each node that can start a pod of the ensemble with its sidecars, and is not avoided."""
         host = request.host
-        millis = host.pod_millis + host.overhead[0]
-        size = host.pod_bytes + host.overhead[1]
+        millis = host.pod_millis + host.overhead.millis
+        size = host.pod_bytes + host.overhead.memory_bytes
         offers = self.offers(request.constraints, millis, size, host.gpu_millis)
         if not request.avoided_nodes:
             return offers

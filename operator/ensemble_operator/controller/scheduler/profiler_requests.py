@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from ensemble_operator.api.cpu_types import is_cpu_type
 from ensemble_operator.controller.decision import Decision, MissingProfile, NodeFault, ProfilingDecision
@@ -20,6 +21,7 @@ from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
     Holdings,
     HostResources,
+    PodOverhead,
     ProfilerRequest,
     Rank,
     ReplicaDemand,
@@ -55,7 +57,7 @@ class ProfilingDemand:
     """By node."""
     vacated: frozenset[Slot]
     """See `DeviceRequest.vacated`."""
-    injected: tuple[int, int]
+    injected: PodOverhead
     """See `Demand.injected`."""
     pods: Mapping[str, ManagedPod]
     """The operator's pods in its namespace, by name."""
@@ -75,9 +77,11 @@ class ProfilingDemand:
 def list_profiler_requests(demands: Collection[ProfilingDemand]) -> list[ProfilerRequest]:
     """Return a request for each profiling pod that is to be created, or to be moved off a node that rejects it."""
     requests = [request for demand in demands for request in _list_missing(demand)]
-    background = [
-        (demand, profile) for demand in demands for profile in demand.profiling.background if _needs_device(profile)
-    ]
+    background = []
+    for demand in demands:
+        for profile in demand.profiling.background:
+            if _needs_device(profile):
+                background.append((demand, profile))
     if any(profile.measuring for _, profile in background):  # they are measured one at a time
         return requests
     for demand, profile in background:
@@ -89,7 +93,9 @@ def list_running_profilers(demands: Iterable[ProfilingDemand]) -> tuple[RunningP
     """Return the profiling pods that hold devices, the youngest of each ensemble first."""
     profilers: dict[str, RunningProfiler] = {}
     for demand in demands:
-        pods = sorted(_list_active_pods(demand), key=lambda item: (item[1].problem is not None, item[1].created))
+        pods = sorted(
+            _list_active_pods(demand), key=lambda active: (active.pod.problem is not None, active.pod.created)
+        )
         for position, (profile, pod) in enumerate(pods):
             is_surplus = position > 0 or (pod.cannot_pull and pod.uid in demand.failed_pods)
             # Ensembles with the same model share a pod, which may be the first of only one.
@@ -99,11 +105,16 @@ def list_running_profilers(demands: Iterable[ProfilingDemand]) -> tuple[RunningP
     return tuple(reversed(profilers.values()))
 
 
-def _list_active_pods(demand: ProfilingDemand) -> Iterator[tuple[MissingProfile, ManagedPod]]:
+class _ActivePod(NamedTuple):
+    profile: MissingProfile
+    pod: ManagedPod
+
+
+def _list_active_pods(demand: ProfilingDemand) -> Iterator[_ActivePod]:
     for profile in (*demand.profiling.missing, *demand.profiling.background):
         pod = demand.pods.get(profile.pod)
         if pod is not None and not (profile.is_transform or pod.done or pod.deleting):
-            yield profile, pod
+            yield _ActivePod(profile, pod)
 
 
 def list_uncollected_devices(demands: Iterable[ProfilingDemand]) -> Iterator[Device]:

@@ -118,7 +118,7 @@ def refund_pod_quota(request: DeviceRequest, devices: Iterable[Device]) -> Devic
     gpu_quotas = {name: left + gpus[name] for name, left in constraints.gpu_quotas.items()}
     millis = constraints.millis
     if millis is not None and used:
-        millis += compute_pod_millis(sum(map(count_cores, used)), gpus.total()) + request.host.overhead[0]
+        millis += compute_pod_millis(sum(map(count_cores, used)), gpus.total()) + request.host.overhead.millis
     return replace(request, constraints=replace(constraints, gpu_quotas=gpu_quotas, millis=millis))
 
 
@@ -175,6 +175,6 @@ class QuotaLedger:
         if constraints.millis is not None:
             left = max(0, constraints.millis - self.millis[request.namespace])
             device_millis = max_devices * constraints.cores_per_device * MILLIS
-            if left < device_millis + request.host.pod_millis + request.host.overhead[0]:
+            if left < device_millis + request.host.pod_millis + request.host.overhead.millis:
                 millis = left
         return replace(request, constraints=replace(constraints, gpu_quotas=gpu_quotas, millis=millis))

@@ -6,6 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from typing import NamedTuple
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -20,6 +21,32 @@ ALL_VICTIMS = ""
 """Stands in for a victim ensemble, and means that no ensemble may be preempted."""
 _NOMINAL_PRICE = 1e-3
 """Cost added per device, so that devices without a price still count."""
+
+
+class PodOverhead(NamedTuple):
+    """The CPU and memory that a pod requests besides those of its devices."""
+
+    millis: int
+    memory_bytes: int
+
+
+NO_OVERHEAD = PodOverhead(0, 0)
+
+
+class LivePod(NamedTuple):
+    """A serving pod that is not terminating."""
+
+    name: str
+    uid: str
+
+
+class ReadyPod(NamedTuple):
+    """A live pod that is ready."""
+
+    replica: int
+    plan_digest: str
+    """Empty for a pod of an older revision, so that it matches no plan."""
+    devices: tuple[Device, ...]
 
 
 def index_cells(cells: Iterable[tuple[Device, str, int]]) -> RunningCells:
@@ -178,10 +205,9 @@ class Holdings:
     """Those of them whose node is the likely cause why they do not become ready."""
     without_image: frozenset[int] = frozenset()
     """Replicas that cannot pull their image."""
-    live_pods: Mapping[Slot, tuple[str, str]] = field(default_factory=dict)
+    live_pods: Mapping[Slot, LivePod] = field(default_factory=dict)
     """By device, the name and UID of its serving pod, unless that is terminating."""
-    ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
-    """Replica index, plan digest (empty for an older revision) and devices of each ready pod."""
+    ready_pods: tuple[ReadyPod, ...] = ()
     pod_slots: frozenset[Slot] = frozenset()
     """The devices of all its pods, which the namespace's quota already counts."""
     legacy_problem: Problem | None = None
@@ -200,7 +226,7 @@ class HostResources:
     """Millicores per GPU in a pod without CPU devices."""
     gpu_exclusive_millis: int = 0
     """Millicores per GPU in a pod with CPU devices."""
-    overhead: tuple[int, int] = (0, 0)
+    overhead: PodOverhead = NO_OVERHEAD
     """Millicores and bytes per pod for injected containers and additional gateways."""
     compute_memory: Callable[[ReplicaPlacement], Mapping[str, int]] = field(default=lambda _: {}, compare=False)
     """Returns the bytes that a placement's GPU pods request, by node."""

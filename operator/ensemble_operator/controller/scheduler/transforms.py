@@ -65,12 +65,11 @@ def estimate_transform_profile(
 
 def needs_gpu_node(left: Ledger, constraints: NodeConstraints) -> bool:
     """Return whether the transforms' profiling pod must tolerate the GPU taint. kube-scheduler chooses its node."""
-    has_cpu_node = any(
-        left.can_add_pod(name, PROFILER_RESOURCES.cpu_millis, PROFILER_RESOURCES.memory_bytes)
-        for name, node in left.nodes.items()
-        if explain_unschedulable(node, constraints) is None and not constraints.requires_gpu(node)
-    )
-    return constraints.can_use_gpus and not has_cpu_node
+    for name, node in left.nodes.items():
+        is_cpu_node = explain_unschedulable(node, constraints) is None and not constraints.requires_gpu(node)
+        if is_cpu_node and left.can_add_pod(name, PROFILER_RESOURCES.cpu_millis, PROFILER_RESOURCES.memory_bytes):
+            return False
+    return constraints.can_use_gpus
 
 
 def assign_transform_cores(
@@ -90,7 +89,8 @@ def assign_transform_cores(
     cores = _find_running_cores(demand, stage, size, pods)
     if cores is None:
         usable = [node for node in nodes if explain_unschedulable(node, demand.constraints) is None]
-        held = max((pod.transform.cores for pod in pods if pod.serving and pod.transform), default=0)
+        serving = (pod for pod in pods if pod.serving)
+        held = max((pod.transform.cores for pod in serving if pod.transform), default=0)
         devices = get_device_limit(demand.spec, problem, max_devices)
         cores = _choose_cores(problem, devices, usable, held)
         if demand.constraints.millis is not None and not stage.has_fixed_workers:
@@ -183,7 +183,10 @@ def _count_needed_cores(problem: Problem, devices: int, *, on_cpus: bool) -> int
 
 def _count_available_cores(nodes: Sequence[Node], gpu_types: Container[str], devices: int, held: int) -> int:
     """Return a replica's share of the median node, or fewer cores if no node has so many free."""
-    gpu_nodes = [node for node in nodes if any(device.type in gpu_types for device in node.devices)]
+    gpu_nodes = []
+    for node in nodes:
+        if any(device.type in gpu_types for device in node.devices):
+            gpu_nodes.append(node)
     if gpu_nodes:
         shares = [_compute_gpu_share(node, devices) for node in gpu_nodes]
     else:

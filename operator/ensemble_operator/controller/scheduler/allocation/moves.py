@@ -87,7 +87,7 @@ class Mover:
 
     def _place_update(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
         """Return a placement beside an outdated replica. Only the last one that serves accepts worse devices."""
-        serving = {replica for replica, _, _ in state.request.holdings.ready_pods}
+        serving = {pod.replica for pod in state.request.holdings.ready_pods}
         if serving == {index}:
             return self._place_required(state, index)
         placed = self._place_successor(state, index, state.request.avoided_nodes | self.suspect_nodes)

@@ -94,7 +94,7 @@ class Snapshot:
         """Book everything that the new pods of a placement need."""
         self._take(request, placed.devices)
         self.free.add_pods(placed.nodes, request.host.overhead)
-        self._book_host_memory(request, placed, request.host.overhead[1])
+        self._book_host_memory(request, placed, request.host.overhead.memory_bytes)
 
     def place(
         self,

@@ -12,6 +12,7 @@ from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.controller.scheduler.request import (
     DeviceRequest,
+    LivePod,
     ProfilerRequest,
     Replica,
     ReplicaPlacement,
@@ -137,7 +138,7 @@ class EnsembleState:
         """Give the lowest tiers to the replicas that serve, and then to those that hold devices."""
         demand = self.request.demand
         holdings = self.request.holdings
-        ready = {index for index, _, _ in holdings.ready_pods}
+        ready = {pod.replica for pod in holdings.ready_pods}
 
         def rank_replica(index: int) -> tuple[bool, bool, bool, bool, int]:
             has_devices = index in self.held and bool(self.held[index].devices)
@@ -184,7 +185,7 @@ class Holder:
         """Its devices."""
         return (self.state.held.get(self.index) or self.state.placed[self.index]).devices
 
-    def list_live_pods(self) -> list[tuple[str, str]]:
+    def list_live_pods(self) -> list[LivePod]:
         """Return the name and UID of the pods on its devices that are not terminating."""
         pods = self.state.request.holdings.live_pods
         return sorted({pods[d.node, d.name] for d in self.devices if (d.node, d.name) in pods})

@@ -112,7 +112,7 @@ def _list_movable(snapshot: Snapshot, state: EnsembleState) -> Iterator[Holder]:
 def _is_settled(state: EnsembleState) -> bool:
     """Return whether the ready pods are exactly those of the plans."""
     planned = {(index, placed.plan.digest) for index, placed in state.placed.items()}
-    return planned == {(index, digest) for index, digest, _ in state.request.holdings.ready_pods}
+    return planned == {(pod.replica, pod.plan_digest) for pod in state.request.holdings.ready_pods}
 
 
 def _meets_objective(request: DeviceRequest, before: ReplicaPlacement, moved: ReplicaPlacement) -> bool:
