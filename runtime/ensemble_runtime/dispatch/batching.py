@@ -248,17 +248,16 @@ class Batcher:
             self._next_sample = now + max(_SAMPLE_SECONDS, rows * self._sample_row_bytes / _SAMPLE_BYTES_PER_SECOND)
         combined = pipeline.combined
         needed = pipeline.needed if options.min_members is None else min(options.min_members, combined)
-        requests.flags[slot] = (
-            pipeline.flags
-            | (DISAGREE if options.disagreement else 0)
-            | (
-                INDIVIDUAL
-                if options.individually or (self._sums and self._needs_member_outputs(lease, combined - needed))
-                else 0
-            )
-            | (HAS_DEADLINE if has_deadline else 0)
-            | (begin_trace(self._arena, lease, options) if options.trace is not None else 0)
-        )
+        flags = pipeline.flags
+        if options.disagreement:
+            flags |= DISAGREE
+        if options.individually or (self._sums and self._needs_member_outputs(lease, combined - needed)):
+            flags |= INDIVIDUAL
+        if has_deadline:
+            flags |= HAS_DEADLINE
+        if options.trace is not None:
+            flags |= begin_trace(self._arena, lease, options)
+        requests.flags[slot] = flags
         requests.min_members[slot] = needed
         requests.phase[slot] = OPEN
         requests.remaining[slot] = rows * combined

@@ -136,13 +136,15 @@ class HealthReader:
     def _format_errors(self, members: Sequence[str]) -> str:
         """Format the errors of these members' failed cells and unreachable shards."""
         remotes = {remote.name for remote in self._config.remotes}
-        cells = [
-            c
-            for c, cell in enumerate(self._config.cells)
-            if cell.member in members and (cell.device in remotes or self._arena.state[c] == FAILED)
-        ]
-        found = dict.fromkeys(text for c in cells if (text := self._arena.errors[c].get()))
-        return f" ({'; '.join(found)})" if found else ""
+        errors = []
+        for index, cell in enumerate(self._config.cells):
+            if cell.member not in members:
+                continue
+            if cell.device in remotes or self._arena.state[index] == FAILED:
+                error = self._arena.errors[index].get()
+                if error and error not in errors:
+                    errors.append(error)
+        return f" ({'; '.join(errors)})" if errors else ""
 
     def _cell(self, cells: list[int]) -> CellStatus:
         """Return a cell's status. A remote has one cell per connection, and is ready if any of them is."""

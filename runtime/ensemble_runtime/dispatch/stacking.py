@@ -6,16 +6,16 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.config.stacking import is_stacked, list_levels, request_inputs
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Health, Outcome, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.members.stacked_inputs import StackedInput
 
 
-def add_stacking(pipeline: Pipeline[Any]) -> Pipeline[Any]:
+def add_stacking(pipeline: Pipeline[RowLease]) -> Pipeline[RowLease]:
     """Return a pipeline that takes only the request's inputs. That is `pipeline` itself if it has one level."""
     config = pipeline.config
     is_head = config.shard is None  # a shard gets all inputs from its head
@@ -30,7 +30,7 @@ class StackedPipeline:
     earlier start would make the response wait for them.
     """
 
-    def __init__(self, pipeline: Pipeline[Any]) -> None:
+    def __init__(self, pipeline: Pipeline[RowLease]) -> None:
         config = pipeline.config
         self.pipeline = pipeline
         self.config = config.model_copy(update={"inputs": request_inputs(config.inputs)})
@@ -50,22 +50,22 @@ class StackedPipeline:
         """See `port.Pipeline.in_flight`."""
         return self.pipeline.in_flight
 
-    def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> Any:
+    def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
         """See `port.Pipeline.lease`."""
         return self.pipeline.lease(rows, [*shapes, *self._stacked_shapes])
 
-    def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         for index in self.stacked_inputs:
             # A NaN that an earlier request has left here would excuse a member that returns NaN.
             np.frombuffer(lease.input(index), np.uint8).fill(0)
         _StackedRequest(self, lease, options, done, time.monotonic()).submit()
 
-    def cancel(self, lease: Any) -> None:
+    def cancel(self, lease: RowLease) -> None:
         """See `port.Pipeline.cancel`."""
         self.pipeline.cancel(lease)
 
-    def release(self, lease: Any) -> None:
+    def release(self, lease: RowLease) -> None:
         """See `port.Pipeline.release`."""
         self.pipeline.release(lease)
 
@@ -79,7 +79,7 @@ class _StackedRequest:
     """The progress of one request through the levels."""
 
     stack: StackedPipeline
-    lease: Any
+    lease: RowLease
     options: RequestOptions
     done: Callable[[Outcome], None]
     started: float

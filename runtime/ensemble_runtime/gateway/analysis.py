@@ -207,11 +207,10 @@ class RowMirror(Mirror):
                 return outcome.missing
             members = {member.name: i for i, member in enumerate(config.members) if not member.shadow}
             outputs = range(len(config.outputs))
-            in_arena = MirrorResult(
-                [lease.output(i) for i in outputs],
-                {name: [lease.member_output(name, i) for i in outputs] for name in members},
-                {name: nanoseconds[i] / 1e9 for name, i in members.items()},
-            )
+            combined = [lease.output(i) for i in outputs]
+            member_outputs = {name: [lease.member_output(name, i) for i in outputs] for name in members}
+            member_seconds = {name: nanoseconds[i] / 1e9 for name, i in members.items()}
+            in_arena = MirrorResult(combined, member_outputs, member_seconds)
             return await asyncio.to_thread(_copy_result, in_arena)
         finally:
             self._table.slots[self._gateway] = 0

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from functools import partial
 from secrets import token_hex
 from time import perf_counter_ns
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.auth import ApiClient
@@ -30,6 +30,9 @@ from ensemble_runtime.gateway.protocol.row_ids import REQUEST_ID_HEADER
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.gateway.response import Response, ResponseTemplate, error_response
 from ensemble_runtime.gateway.service import InferenceService
+
+if TYPE_CHECKING:
+    from ensemble_runtime.dispatch.stage.leases import ItemLease
 
 _REJECT_MARGIN_SECONDS = 0.1
 """A queued request is rejected this long before its timeout."""
@@ -195,8 +198,7 @@ class InferenceCall:
         """The finished fraction of the work of a request with transforms, or None unless it is running."""
         if self._phase is not _RUNNING:
             return None
-        lease: Any = self._lease
-        return float(lease.progress)
+        return float(cast("ItemLease", self._lease).progress)
 
     def get_buffer(self) -> memoryview | None:
         """Return the buffer for the next tensor bytes, or None. Call `advance` after receiving into it."""

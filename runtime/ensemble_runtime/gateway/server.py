@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import uvloop
 from aiohttp import web
@@ -26,7 +26,7 @@ from ensemble_runtime.config import RuntimeConfig, Serving
 from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.devices import discovery
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.port import Pipeline
+from ensemble_runtime.dispatch.port import Lease, Pipeline
 from ensemble_runtime.errors import ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate, read_keys
@@ -50,6 +50,7 @@ from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 if TYPE_CHECKING:
+    from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline
     from ensemble_runtime.gateway.grpc.server import GrpcPort
 
 _SWEEP_SECONDS = 1.0
@@ -129,7 +130,7 @@ class HttpPort:
 
 
 async def serve(
-    pipeline: Pipeline[Any],
+    pipeline: Pipeline[Lease],
     listeners: Listeners,
     stop: asyncio.Event,
     closing: asyncio.Event | None = None,
@@ -248,7 +249,7 @@ def _list_targets(config: RuntimeConfig) -> list[str]:
     return targets
 
 
-def _create_service(pipeline: Pipeline[Any], tables: GatewayTables | None, gateway: int) -> InferenceService:
+def _create_service(pipeline: Pipeline[Lease], tables: GatewayTables | None, gateway: int) -> InferenceService:
     config = pipeline.config
     if config.shard is not None:
         return ShardService(pipeline, config.shard, tables, gateway)
@@ -381,7 +382,7 @@ async def _checking_results(arena: Arena, watcher: VersionWatcher, gateway: int)
         return
     from ensemble_runtime.gateway.items.results_check import check_results_when_due  # imported on demand
 
-    pipeline: Any = watcher.pipeline
+    pipeline = cast("ItemPipeline", watcher.pipeline)
     check = asyncio.create_task(check_results_when_due(arena, pipeline))
     try:
         yield

@@ -46,14 +46,14 @@ class ExplanationService(Protocol):
     def start(self, request: InferRequest, lease: Lease, seconds: float) -> asyncio.Task[Response]:
         """Copy a request's records from its lease, and explain them within a timeout."""
 
-    def has_earlier_requests(self, current: Pipeline[Any]) -> bool:
+    def has_earlier_requests(self, current: Pipeline[Lease]) -> bool:
         """Return whether a request will submit further rows to an earlier version."""
 
 
 class InferenceService:
     """State shared by all requests of one gateway: the pipeline, parser, encoder, limits and counters."""
 
-    def __init__(self, pipeline: Pipeline[Any], tables: GatewayTables | None = None, gateway: int = 0) -> None:
+    def __init__(self, pipeline: Pipeline[Lease], tables: GatewayTables | None = None, gateway: int = 0) -> None:
         """`tables` holds the state shared between gateways. None creates private tables."""
         config = pipeline.config
         tables = tables or GatewayTables.alone(config)
@@ -102,7 +102,7 @@ class InferenceService:
         """One shared word: whether any member has categories."""
         self.unknown_categories = UnknownCategoryReporter(is_shard=config.shard is not None)
 
-    def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
+    def use_pipeline(self, pipeline: Pipeline[Lease], revision: str | None = None) -> None:
         """Send new requests to the pipeline of a version, whose responses name `revision`."""
         self.pipeline = pipeline
         self.revision = revision

@@ -45,7 +45,7 @@ class ShardService(InferenceService):
     """Serves the head's requests, which are authenticated by the ensemble's token."""
 
     def __init__(
-        self, pipeline: Pipeline[Any], shard: Shard, tables: GatewayTables | None = None, gateway: int = 0
+        self, pipeline: Pipeline[Lease], shard: Shard, tables: GatewayTables | None = None, gateway: int = 0
     ) -> None:
         """Load the token.
 
@@ -57,7 +57,7 @@ class ShardService(InferenceService):
         # The head sends whole batches, so the arena's capacity replaces the limit for clients.
         self.max_body = pipeline.max_rows * sum(map(row_stride, self.config.inputs)) + _MAX_JSON_BYTES
 
-    def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
+    def use_pipeline(self, pipeline: Pipeline[Lease], revision: str | None = None) -> None:
         """See `InferenceService.use_pipeline`."""
         super().use_pipeline(pipeline)
         self.encoder = ShardEncoder(self.config)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.port import Pipeline
+from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.port import Lease, Pipeline
 from ensemble_runtime.dispatch.stacking import add_stacking
 from ensemble_runtime.explanations.background import read_background
 from ensemble_runtime.explanations.permutations import Background
@@ -110,15 +111,17 @@ class VersionWatcher:
         self._explainers.append(Explainer(self._service, background))
         self._service.explainer = self._explainers[-1]
 
-    def _sample_inputs(self, rows: Any) -> None:
+    def _sample_inputs(self, rows: RowLease) -> None:
         if self._service.sample_inputs is not None:
             self._service.sample_inputs(rows)
 
-    def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
+    def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Lease]:
         rows = self._create_row_pipeline(versions, is_first=is_first)
-        return rows if self._stage is None else self._stage.wrap(rows, versions.current.worker_set)
+        pipeline = rows if self._stage is None else self._stage.wrap(rows, versions.current.worker_set)
+        # The gateway passes back only the leases that it received, and all versions have the same type of lease.
+        return cast("Pipeline[Lease]", pipeline)
 
-    def _create_row_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
+    def _create_row_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[RowLease]:
         self._batcher.current = pipeline = self._batcher.at(versions.current)
         if pipeline.config.combination.cascade is None:
             return add_stacking(pipeline)

@@ -81,9 +81,7 @@ def add_postprocessing(
         ModelInvalidError: The results contradict the `kind` of an output.
     """
     read, has_kinds = read_outputs(outputs), any(spec.kind for spec in outputs)
-    is_checked = predictions is not None and any(
-        spec.has_probabilities or (spec.scores and predictions is not Predictions.VALUES) for spec in read
-    )
+    is_checked = predictions is not None and any(_has_class_scores(spec, predictions) for spec in read)
     needs_samples = is_checked or _has_binary_output(read)
     samples = _read_or_probe(member, model, inputs, artifacts) if needs_samples and probes else None
     steps: list[list[_Step]] = []
@@ -102,6 +100,10 @@ def add_postprocessing(
                 steps[-1].append(softmax if declared is Predictions.LOGITS else log_probabilities)
         steps[-1] += _reordering(spec, member, logits=predictions is Predictions.LOGITS)
     return _ConvertedOutputs(model, outputs, steps) if any(steps) or len(read) < len(outputs) else model
+
+
+def _has_class_scores(spec: TensorSpec, predictions: Predictions) -> bool:
+    return spec.has_probabilities or (spec.scores and predictions is not Predictions.VALUES)
 
 
 def _has_binary_output(outputs: Sequence[TensorSpec]) -> bool:

@@ -337,7 +337,8 @@ def _declared_max_length(inputs: Sequence[TensorSpec]) -> int | None:
 
 
 def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
-    index = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > (longest or 0))
+    limit = longest or 0
+    index = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > limit)
     remedy = f"set inputs[{index}].maxLength: {longest}"
     return f"takes at most {longest} elements of '{inputs[index].name}' per row; {remedy}"
 

@@ -65,15 +65,17 @@ def startup_error(arena: Arena, cells: tuple[int, ...], status: int) -> Ensemble
 def demote_crashed_engines(arena: Arena, cells: tuple[int, ...], status: int) -> bool:
     """Demote the engines that a process was trying when it exited, and return whether there were any."""
     demoted = {cell: engine for cell in cells if (engine := arena.tuning_caches[cell].demote_on_trial())}
+    if not demoted:
+        return False
     for cell, engine in demoted.items():
         logger.error(
             "member '%s': demoted engine '%s', because the process %s while it was trying that engine",
             *(arena.config.cells[cell].member, engine, describe_status(status)),
         )
-    for cell in cells if demoted else ():
+    for cell in cells:
         arena.state[cell] = STARTING
         arena.errors[cell].set("")
-    return bool(demoted)
+    return True
 
 
 def record_load_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None:
@@ -225,8 +227,10 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
         yield combiner
     for process, cells in enumerate(arena.geometry.processes):
         record = records[str(process)]
+        if not record.pid:
+            continue
         late = now - record.started_at > serving.startup_timeout_ms / 1000
-        for cell in cells if record.pid else ():
+        for cell in cells:
             name = arena.config.cells[cell].member
             if late and not started and arena.state[cell] != READY:
                 limit = f"{serving.startup_timeout_ms / 1000:g} s (serving.startupTimeoutMs)"

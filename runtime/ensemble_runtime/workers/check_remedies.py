@@ -57,7 +57,9 @@ class CheckRemedies:
         for index in self._list_strict_members():
             members[index] = members[index].model_copy(update={"precision": Precision.FP32_STRICT})
         for cell, remedy in self._current.items():
-            for index in list_members(self._arena, cell) if remedy.disables_engines else ():
+            if not remedy.disables_engines:
+                continue
+            for index in list_members(self._arena, cell):
                 members[index] = members[index].model_copy(update={"engines": Engines(disable=("*",))})
         view = copy.copy(self._arena)
         view.config = self._arena.config.model_copy(update={"members": tuple(members)})

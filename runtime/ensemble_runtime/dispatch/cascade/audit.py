@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.dispatch.cascade.arithmetic import ArithmeticRunner
 from ensemble_runtime.dispatch.cascade.stages import CascadeStages
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline
 
 ALARM_THRESHOLD = math.log(1e5)
@@ -84,10 +85,10 @@ class CascadeAudit:
 
     def __init__(
         self,
-        pipeline: Pipeline[Any],
+        pipeline: Pipeline[RowLease],
         stages: CascadeStages,
         arithmetic: ArithmeticRunner,
-        lease: Any,
+        lease: RowLease,
         exits: ExitRecord,
         on_audit: AuditCallback,
     ) -> None:

@@ -12,13 +12,13 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.dispatch.cascade.stages import CascadeStages, bytes_by_row, to_ranges
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 
 _CAPACITY_POLL_SECONDS = 0.005
@@ -39,7 +39,7 @@ class PartialSum:
 class FallbackQuery:
     """The query of one request to the members that have not processed its undecided rows."""
 
-    lease: Any
+    lease: RowLease
     """The request's own lease."""
     rows: NDArray[np.intp]
     """The positions of the undecided rows in it."""
@@ -52,14 +52,14 @@ class FallbackQuery:
     """Seconds after the arrival at which the query stops waiting for rows."""
     done: Callable[[PartialSum, Outcome], None]
     """Receives the updated sum and the query's outcome."""
-    separate_lease: Any = None
+    separate_lease: RowLease | None = None
     poll: asyncio.TimerHandle | None = None
 
 
 class QuorumFallback:
     """Runs the fallback queries of one cascade."""
 
-    def __init__(self, pipeline: Pipeline[Any], stages: CascadeStages, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, pipeline: Pipeline[RowLease], stages: CascadeStages, loop: asyncio.AbstractEventLoop) -> None:
         self._pipeline = pipeline
         self._stages = stages
         self._loop = loop
@@ -84,7 +84,7 @@ class QuorumFallback:
             query.separate_lease, options, partial(self._finish, query, query.separate_lease, ALL_ROWS)
         )
 
-    def cancel(self, lease: Any) -> None:
+    def cancel(self, lease: RowLease) -> None:
         """Cancel the query of a request, if it has one. The caller cancels the request's own lease."""
         query = self._queries.pop(id(lease), None)
         if query is None:
@@ -94,7 +94,7 @@ class QuorumFallback:
         if query.separate_lease is not None:
             self._pipeline.cancel(query.separate_lease)
 
-    def _copy_inputs(self, query: FallbackQuery) -> Any:
+    def _copy_inputs(self, query: FallbackQuery) -> RowLease:
         """Return a new lease with the inputs of the undecided rows.
 
         Raises:
@@ -113,7 +113,7 @@ class QuorumFallback:
         skipped = dict.fromkeys(query.options.only or (), "was skipped because the queue was full")
         self._finish(query, query.lease, query.rows, Outcome(Verdict.TIMED_OUT, skipped))
 
-    def _finish(self, query: FallbackQuery, lease: Any, rows: Rows, outcome: Outcome) -> None:
+    def _finish(self, query: FallbackQuery, lease: RowLease, rows: Rows, outcome: Outcome) -> None:
         """Add the members' outputs, which are in `rows` of `lease`, and pass the result to the request."""
         del self._queries[id(query.lease)]
         known = replace(query.known, missing={**query.known.missing, **outcome.missing})

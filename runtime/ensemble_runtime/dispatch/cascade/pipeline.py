@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from random import Random
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +22,7 @@ from ensemble_runtime.dispatch.cascade.arithmetic import ArithmeticRunner
 from ensemble_runtime.dispatch.cascade.audit import CascadeAudit, DriftDetector, ExitRecord
 from ensemble_runtime.dispatch.cascade.fallback import FallbackQuery, PartialSum, QuorumFallback
 from ensemble_runtime.dispatch.cascade.stages import CascadeStages, bytes_by_row
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     CascadeStatus,
@@ -57,7 +57,7 @@ class CascadePipeline:
 
     def __init__(
         self,
-        pipeline: Pipeline[Any],
+        pipeline: Pipeline[RowLease],
         loop: asyncio.AbstractEventLoop,
         random: Random | None = None,
         counts: SharedCounters | None = None,
@@ -115,7 +115,7 @@ class CascadePipeline:
         """The exit thresholds that apply under load; None when the normal ones apply."""
         return self._relaxed_thresholds if self._overloaded else None
 
-    def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> Any:
+    def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
         """See `port.Pipeline.lease`."""
         try:
             lease = self.pipeline.lease(rows, shapes)
@@ -126,7 +126,7 @@ class CascadePipeline:
         self._overloaded = limit is not None and self.in_flight > limit
         return lease
 
-    def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         needs_all = options.individually or options.disagreement or options.min_members or options.deadline
         if options.is_background:
@@ -147,17 +147,17 @@ class CascadePipeline:
             exits = ExitRecord(self.stages.empty_total(lease.rows)) if is_audited else None
             _CascadeRequest(self, lease, options, done, self.loop.time(), exits).submit()
 
-    def _submit_to_all(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def _submit_to_all(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         for stage in range(len(self.stages)):
             self.counts[stage] += lease.rows
         self.pipeline.submit(lease, options, done)
 
-    def cancel(self, lease: Any) -> None:
+    def cancel(self, lease: RowLease) -> None:
         """See `port.Pipeline.cancel`."""
         self.remaining.cancel(lease)
         self.arithmetic.cancel(lease)
 
-    def release(self, lease: Any) -> None:
+    def release(self, lease: RowLease) -> None:
         """See `port.Pipeline.release`. An audited request keeps its rows until all members have processed them."""
         exits = self._exits.pop(id(lease), None) if self._exits else None
         if exits is None or self._overloaded or self.in_flight > self._max_audit_load:
@@ -179,7 +179,7 @@ class CascadePipeline:
         )
         return replace(self.pipeline.health(), cascade=status)
 
-    def schedule_audit(self, lease: Any, exits: ExitRecord) -> None:
+    def schedule_audit(self, lease: RowLease, exits: ExitRecord) -> None:
         """Schedule an audit for after the response has been sent."""
         self._exits[id(lease)] = exits
 
@@ -220,7 +220,7 @@ class _CascadeRequest:
     """
 
     cascade: CascadePipeline
-    lease: Any
+    lease: RowLease
     options: RequestOptions
     done: Callable[[Outcome], None]
     started: float

@@ -43,10 +43,12 @@ class CascadeStages:
         self._needed = _required_per_stage(self.names, config.serving.quorum)
         self.first = self.options(0, None)
         """Options for the first stage of a request with default options."""
-        self._used = [
-            tuple(name for name in members if any(name in stage for stage in self.names[: last + 1]))
-            for last in range(len(self.names))
-        ]
+        self._used: list[tuple[str, ...]] = []
+        """The members that have run by the end of each stage, in the ensemble's order."""
+        reached: set[str] = set()
+        for stage in self.names:
+            reached.update(stage)
+            self._used.append(tuple(name for name in members if name in reached))
 
     def __len__(self) -> int:
         return len(self.names)

@@ -47,10 +47,11 @@ def describe_outputs(chunk: Chunk) -> Merge:
         else:
             shapes.append(() if spec.is_derived else lease.member_output(chunk.member, index).shape[1:])
     member_shapes = {}
-    for member in config.members if chunk.needs_members and chunk.member is None else ():
-        if not member.shadow and member.name not in chunk.missing:
-            own = [lease.member_output(member.name, index) for index in range(len(config.outputs))]
-            member_shapes[member.name] = tuple(values.shape[1:] for values in own)
+    if chunk.needs_members and chunk.member is None:
+        for member in config.members:
+            if not member.shadow and member.name not in chunk.missing:
+                outputs = [lease.member_output(member.name, index) for index in range(len(config.outputs))]
+                member_shapes[member.name] = tuple(values.shape[1:] for values in outputs)
     return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member, member_shapes)
 
 
@@ -93,8 +94,10 @@ def copy_result(chunk: Chunk, outcome: Outcome, *, is_batched: bool) -> TaskResu
         return (rows if is_batched else rows[0, ...]).copy()
 
     result = TaskResult({name: copy(lease.output(index)) for name, index in wanted.items()})
-    for member in config.members if job.options.individually else ():
-        if not member.shadow and member.name not in outcome.missing:
+    if job.options.individually:
+        for member in config.members:
+            if member.shadow or member.name in outcome.missing:
+                continue
             outputs = {spec.name: copy(lease.member_output(member.name, i)) for i, spec in enumerate(config.outputs)}
             result.member_outputs[member.name] = outputs
     if job.options.disagreement:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import (
     Health,
     Outcome,
@@ -49,11 +49,11 @@ class TransformStage:
         """Requests that hold an `ItemLease`."""
         self.on_capacity: Callable[[], None] | None = None
         """Called when a lease has been released."""
-        self.before_submit: Callable[[Any], None] | None = None
+        self.before_submit: Callable[[RowLease], None] | None = None
         """Receives each filled lease of a row pipeline before it is submitted."""
         self.on_answered: Callable[[ItemLease], None] | None = None
         """Receives the lease of each request of a client that has succeeded."""
-        self._current: Pipeline[Any] | None = None
+        self._current: Pipeline[RowLease] | None = None
         self._is_batched = is_batched(config.transforms or ())
         self._max_requests = config.serving.queue_requests
         self._budget = BUDGET_BODIES * (config.serving.max_body_mib << 20)
@@ -70,7 +70,7 @@ class TransformStage:
             self._task_items = self.schedulers[0].slice_rows
             self.max_items = MAX_TABLE_ROWS  # the arena holds only a slice
 
-    def wrap(self, rows: Pipeline[Any], worker_set: int = 0) -> ItemPipeline:
+    def wrap(self, rows: Pipeline[RowLease], worker_set: int = 0) -> ItemPipeline:
         """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
         self._current = rows
         return ItemPipeline(self, rows, worker_set)
@@ -136,7 +136,7 @@ class TransformStage:
 class ItemPipeline:
     """The stage at one version. See `port.Pipeline` for the methods."""
 
-    def __init__(self, stage: TransformStage, rows: Pipeline[Any], worker_set: int) -> None:
+    def __init__(self, stage: TransformStage, rows: Pipeline[RowLease], worker_set: int) -> None:
         self.rows = rows
         self.config = rows.config
         self.max_rows = stage.max_items
@@ -179,6 +179,6 @@ class ItemPipeline:
         if outcome.answered and self._stage.on_answered is not None:
             self._stage.on_answered(lease)
 
-    def _call_before_submit(self, lease: Any) -> None:
+    def _call_before_submit(self, lease: RowLease) -> None:
         if self._stage.before_submit is not None:
             self._stage.before_submit(lease)

@@ -13,9 +13,9 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from ensemble_runtime.config.transforms.spec import collects_requests, get_memory_budget, is_batched, keeps_outputs
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
@@ -108,11 +108,11 @@ class StageScheduler:
     def submit(
         self,
         lease: ItemLease,
-        pipeline: Pipeline[Any],
+        pipeline: Pipeline[RowLease],
         options: RequestOptions,
         done: Callable[[Outcome], None],
         wanted: frozenset[str],
-        before_submit: Callable[[Any], None],
+        before_submit: Callable[[RowLease], None],
     ) -> None:
         """Queue the items of a filled lease; see `Job` for the arguments."""
         job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)

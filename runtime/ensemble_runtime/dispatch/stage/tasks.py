@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import Any
 
+from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.leases import ItemLease
 from ensemble_runtime.transforms.base import Tensors
@@ -24,14 +24,14 @@ class Job:
     """One submitted request, or several that have been merged; see `merging`."""
 
     lease: ItemLease
-    pipeline: Pipeline[Any]
+    pipeline: Pipeline[RowLease]
     """The row pipeline of the version that was current at submission. All rows of the request use it."""
     options: RequestOptions
     done: Callable[[Outcome], None]
     arrival: float
     """The time of the request's headers, on the event loop's clock."""
     wanted: frozenset[str]
-    before_submit: Callable[[Any], None]
+    before_submit: Callable[[RowLease], None]
     tasks: list[Task] = field(default_factory=list)
     unstarted: deque[Task] = field(default_factory=deque)
     outcome: Outcome = COMPLETE
@@ -129,7 +129,7 @@ class Chunk:
     """Consecutive rows of a task, in one lease of the row pipeline."""
 
     task: Task
-    lease: Any
+    lease: RowLease
     member: str | None
     """The only member that predicts them; None for all."""
     needs_members: bool = False

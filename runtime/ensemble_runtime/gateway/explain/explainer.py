@@ -57,7 +57,7 @@ class Explainer:
         self._predicted_rows = 0
         self._shared_until = -math.inf
 
-    def has_earlier_requests(self, current: Pipeline[Any]) -> bool:
+    def has_earlier_requests(self, current: Pipeline[Lease]) -> bool:
         """Return whether a request will submit further rows to an earlier version."""
         return any(runner.pipeline is not current for runner in +self._requests)
 

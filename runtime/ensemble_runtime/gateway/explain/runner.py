@@ -68,7 +68,7 @@ class RowRunner:
     """Predicts rows with all members of one version."""
 
     def __init__(
-        self, pipeline: Pipeline[Any], specs: Sequence[TensorSpec], try_lease: Callable[[InferRequest], Lease | None]
+        self, pipeline: Pipeline[Lease], specs: Sequence[TensorSpec], try_lease: Callable[[InferRequest], Lease | None]
     ) -> None:
         """`try_lease` returns None if there is no capacity, or if a client's request waits for some."""
         self.pipeline = pipeline

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import prod
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.gateway.errors import RequestError
@@ -16,6 +16,9 @@ from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 
+if TYPE_CHECKING:
+    from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline
+
 _TEXT_OBJECT_BYTES = 48
 """The memory of a `bytes` object and of the reference to it, apart from its content."""
 
@@ -23,7 +26,7 @@ _TEXT_OBJECT_BYTES = 48
 class ItemService(InferenceService):
     """Serves the request signature from a pipeline whose leases hold items."""
 
-    def __init__(self, pipeline: Pipeline[Any], tables: GatewayTables | None = None, gateway: int = 0) -> None:
+    def __init__(self, pipeline: Pipeline[Lease], tables: GatewayTables | None = None, gateway: int = 0) -> None:
         super().__init__(pipeline, tables, gateway)
         self.inputs = pipeline.config.request_signature.inputs
         self.value_check = ValueCheck(self.inputs)
@@ -31,7 +34,7 @@ class ItemService(InferenceService):
         self.always_stages = True
         self.progress = ProgressTable()
 
-    def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
+    def use_pipeline(self, pipeline: Pipeline[Lease], revision: str | None = None) -> None:
         """See `InferenceService.use_pipeline`."""
         super().use_pipeline(pipeline, revision)
         parser = ItemParser(self.config, pipeline.max_rows)
@@ -55,7 +58,7 @@ class ItemService(InferenceService):
         ]
         for index in self._unpadded_inputs:
             sizes[index] = _measure_texts(request, index)
-        pipeline: Any = self.pipeline
+        pipeline = cast("ItemPipeline", self.pipeline)
         try:
             lease = pipeline.lease(request.rows, shapes, sizes)
             if request.item_shapes is not None:

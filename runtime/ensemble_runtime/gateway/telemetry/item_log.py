@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,7 +34,7 @@ from ensemble_runtime.config.prediction_log import (
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import Outcome, RequestOptions
+from ensemble_runtime.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import ItemLease
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.prediction_log import (
@@ -152,20 +152,21 @@ class ItemLogger(PredictionLogger):
         return columns
 
     def watch(
-        self, request_id: str, row_ids: RowIds, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
+        self, request_id: str, row_ids: RowIds, lease: Lease, options: RequestOptions, done: Callable[[Outcome], None]
     ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
         """See `PredictionLogger.watch`. If a transform merges the outputs, the request runs as any other."""
         version = self._get_version()
+        items = cast(ItemLease, lease)
         row_outputs = _RowOutputs(self._config, self._capacity)
         if self._keeps_outputs:
-            lease.on_predicted = row_outputs.watch
+            items.on_predicted = row_outputs.watch
             options = replace(options, individually=True)
 
         def on_outcome(outcome: Outcome) -> None:
             if outcome.answered:
                 request = Sample(request_id, time.time_ns() // 1000, version, tuple(outcome.missing), lease.rows, [])
                 request.row_ids = row_ids
-                self._add_to_backlog(request, lease, row_outputs)
+                self._add_to_backlog(request, items, row_outputs)
             done(outcome)
 
         return options, on_outcome

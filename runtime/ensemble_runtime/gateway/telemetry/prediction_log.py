@@ -22,7 +22,7 @@ from itertools import chain, cycle
 from pathlib import Path
 from random import Random
 from secrets import token_hex
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -38,7 +38,7 @@ from ensemble_runtime.config.prediction_log import (
 )
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import Outcome, RequestOptions
+from ensemble_runtime.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.named_columns import add_named_columns
@@ -150,7 +150,7 @@ class PredictionLogger:
         return 0 if ratio == 1 else int(min(self._random.expovariate(-math.log1p(-ratio)), 2.0**62))
 
     def watch(
-        self, request_id: str, row_ids: RowIds, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]
+        self, request_id: str, row_ids: RowIds, lease: Lease, options: RequestOptions, done: Callable[[Outcome], None]
     ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
         """Return the options and the callback with which to submit a sampled request.
 
@@ -159,7 +159,8 @@ class PredictionLogger:
 
         def on_outcome(outcome: Outcome) -> None:
             if outcome.answered:
-                lease.on_free = partial(
+                rows = cast(RowLease, lease)
+                rows.on_free = partial(
                     self._record, request_id, row_ids, time.time_ns() // 1000, tuple(outcome.missing)
                 )
             done(outcome)

@@ -18,6 +18,7 @@ from ensemble_runtime.dispatch.port import (
     CascadeStatus,
     CellStatus,
     Health,
+    Lease,
     Pipeline,
     RemoteStatus,
     TransformWorkerStatus,
@@ -62,7 +63,9 @@ _gauge = partial(_build_family, GaugeMetricFamily, {})
 class EnsembleCollector(Collector):
     """Reads the counters and the pipeline's health at each scrape."""
 
-    def __init__(self, pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> None:
+    def __init__(
+        self, pipeline: Pipeline[Lease], counters: RequestCounters, clients: Collection[ApiClient] = ()
+    ) -> None:
         self._pipeline = pipeline
         self._counters = counters
         self._clients = clients
@@ -229,7 +232,7 @@ def _collect_clients(clients: Collection[ApiClient]) -> Iterator[Metric]:
     yield _gauge("ensemble_client_pending_requests", "Requests in flight.", pending, "client")
 
 
-def render_metrics(pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:
+def render_metrics(pipeline: Pipeline[Lease], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:
     """Render the metrics in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(EnsembleCollector(pipeline, counters, clients))

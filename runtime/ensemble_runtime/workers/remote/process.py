@@ -428,12 +428,15 @@ class RemoteProcess:
         connection = self._connections[0]
         arena = self._arena
         lost = [m for m in self._sent_with if not any(arena.state[cell] == READY for cell in self._other_cells(m))]
-        while taken := {
-            member: connection.consumers[m].entries(count)
-            for m in lost
-            if (count := connection.consumers[m].take())
-            for member in self._sent_with[m]
-        }:
+        while True:
+            taken = {}
+            for lost_member in lost:
+                consumer = connection.consumers[lost_member]
+                if count := consumer.take():
+                    for member in self._sent_with[lost_member]:
+                        taken[member] = consumer.entries(count)
+            if not taken:
+                return
             for member, entries in taken.items():
                 entries[:, CODE] = UNREACHABLE
                 arena.counters[connection.cells[member]][ERRORS] += len(entries)
