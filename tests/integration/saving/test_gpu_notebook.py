@@ -15,6 +15,8 @@ from support.gpu import stub_libraries
 from support.notebooks import run_notebook
 from support.saving import read_spec
 
+pytestmark = pytest.mark.timeout(900)  # the stub computes each operator twice, in Python
+
 NOTEBOOKS = Path(__file__).with_name("notebooks")
 EAGER = ["sorting", "from-cpu", "callable"]
 
@@ -73,6 +75,11 @@ def test_eager_members_serve_on_a_gpu(folder, gpu_variables, monkeypatch, new_in
     for name, value in gpu_variables.items():
         monkeypatch.setenv(name, value)
     assert_serves_like_the_notebook(folder, on_gpu=EAGER)
+
+
+@pytest.mark.slow
+def test_keras_models_from_a_gpu(tmp_path, gpu_variables):
+    run_notebook(NOTEBOOKS / "keras_3.py", tmp_path, variables=gpu_variables | {"KERAS_BACKEND": "torch"})
 
 
 def test_functions_and_cpu_cells_see_no_gpu(tmp_path, gpu_variables, monkeypatch, new_interpreters):

@@ -48,6 +48,7 @@ class FromCpu(nn.Linear):
         return total + self.bias
 
 
+half = Half(4, 3).cuda().half().eval()
 captured = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)).to(device).half().eval()
 
 
@@ -58,7 +59,7 @@ def call_captured(rows):
 
 
 def prepare(record):
-    return torch.tensor(record["x"])[None].to(device) - offset
+    return torch.tensor(record["x"])[None].to(next(half.parameters()).device) - offset
 
 
 def combine(outputs, _):
@@ -74,7 +75,7 @@ def predict(record):
 
 models = {
     "recurrent": Recurrent().to(device).eval(),
-    "half": Half(4, 3).cuda().half().eval(),
+    "half": half,
     "sorting": Sorting().to(device).eval(),
     "from-cpu": FromCpu(4, 3).eval(),
     "callable": call_captured,

@@ -1,5 +1,6 @@
-"""Loads the eager members that `gpu.py` has saved as a cell does, on the CPU and on the GPU."""
+"""Loads the eager members that `gpu.py` has saved as a cell does, on both devices, and its function as a worker."""
 
+import zipfile
 from functools import partial
 from pathlib import Path
 
@@ -7,6 +8,8 @@ import numpy as np
 import torch
 
 from ensemble_runtime.backends.python import LoadContext, instantiate_class
+from ensemble_runtime.devices.placement import apply_placement
+from ensemble_runtime.functions.archive import read_archive
 
 ROWS = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
 
@@ -30,6 +33,11 @@ def predict(name, device, precision):
     assert has_weights_on_gpu == has_used_gpu == (device != "cpu"), name
     return output
 
+
+(prepare,) = read_archive(zipfile.Path("saved/functions.zip"), threads=1)[1]["preprocess"]
+with apply_placement():
+    assert prepare({"x": ROWS[0]}).is_cpu
+assert count_allocations() == 0
 
 for name in ("sorting", "from-cpu", "callable"):
     expected = predict(name, "cpu", "FP32")
