@@ -12,7 +12,7 @@ from typing import IO, Any
 
 @dataclass(frozen=True)
 class Placement:
-    """What the notebook's GPU and its 16-bit floats stand for."""
+    """The device and the precision that replace those of the notebook."""
 
     device: str = "cpu"
     widens_halves: bool = False
