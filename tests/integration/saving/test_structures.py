@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 import yaml
@@ -25,7 +26,10 @@ def to_records(*texts):
 
 
 def run_callables(members, combine):
-    return lambda record: combine({name: model(make(record)) for name, (model, make) in members.items()}, record)
+    def call(model, arguments):
+        return model(*arguments) if isinstance(arguments, tuple) else model(arguments)
+
+    return lambda record: combine({name: call(model, make(record)) for name, (model, make) in members.items()}, record)
 
 
 def make_windows(size):
@@ -95,6 +99,16 @@ def test_rule_combines_unbatched_members_also_without_the_samples_file(tmp_path)
     assert_serves(report.manifest, to_records("C", "NCCCCCO"), lambda record: sum_bonds(*to_graph(record))[0])
 
 
+@pytest.mark.slow
+def test_rule_combines_empty_outputs(tmp_path):
+    def find_steps(text):
+        return np.diff([list(text.encode())]).astype(float)
+
+    members = dict.fromkeys("ab", (find_steps, lambda record: record["text"]))
+    report = ensemblectl.save(tmp_path, members, data=to_records("abc", "word"), verify=False)
+    assert_serves(report.manifest, to_records("a", "longer"), lambda record: find_steps(record["text"])[0])
+
+
 def test_member_that_rejects_synthetic_rows_is_profiled_and_warmed_up(tmp_path):
     def encode(record):
         codes = np.array([list(record["text"].encode())])
@@ -141,6 +155,36 @@ def test_frames_of_an_export_and_fewer_detections_than_in_any_sampled_record(tmp
     records = [{"sound": np.float32([1] * peaks + [-1] * (500 - peaks))} for peaks in (0, 2, 9)]
     with torch.no_grad():
         assert_serves(report.manifest, records, run_callables(members, collect))
+
+
+class Forecaster(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.recurrent = nn.GRU(1, 2)
+
+    def forward(self, series, neighbours, horizon):
+        _, states = self.recurrent(series)
+        return torch.distributions.Normal(torch.sparse.mm(neighbours, states[0]), horizon)
+
+
+@pytest.mark.slow
+def test_objects_of_torch_and_a_table_as_output(tmp_path):
+    def pack(record):
+        series = [torch.arange(float(len(word)))[:, None] for word in record["text"].split()[:8]]
+        packed = nn.utils.rnn.pack_sequence(series, enforce_sorted=False)
+        return packed, torch.eye(len(series)).to_sparse(), len(series)
+
+    def tabulate(text):
+        return pd.DataFrame({"word": text.split(), "letters": list(map(len, text.split()))})
+
+    def summarize(outputs, _):
+        longest = outputs["words"].nlargest(1, "letters").word.item()
+        return {"upper": outputs["forecast"].icdf(torch.tensor(0.9)), "longest": longest}
+
+    members = {"forecast": (Forecaster().eval(), pack), "words": (tabulate, lambda record: record["text"])}
+    report = ensemblectl.save(tmp_path, members, summarize, data=to_records("a note", "one more"), verify=False)
+    with torch.no_grad():
+        assert_serves(report.manifest, to_records("hi", "a somewhat longer text"), run_callables(members, summarize))
 
 
 @pytest.mark.slow

@@ -79,7 +79,7 @@ def test_empty_row_is_finite():
 @given(shape=st.lists(st.integers(0, 6), min_size=1, max_size=3).map(tuple), rows=st.integers(1, 6))
 def test_only_manifest_shapes_pass(spec, shape, rows):
     dims = shape[1:]
-    fits = shape[0] == rows and (dims == (3,) if spec is P else len(dims) == 2 and 1 <= dims[0] <= 5 and dims[1] == 4)
+    fits = shape[0] == rows and (dims == (3,) if spec is P else len(dims) == 2 and dims[0] <= 5 and dims[1] == 4)
     results = [np.zeros(shape, np.float32)]
     if fits:
         check_outputs("m", results, [spec], rows)
@@ -91,7 +91,7 @@ def test_only_manifest_shapes_pass(spec, shape, rows):
 def test_error_names_actual_and_expected():
     with pytest.raises(ModelInvalidError, match=r"has shape \[2, 7\], expected \[2, 3\] \(batch first\)"):
         check_outputs("m", [np.zeros((2, 7), np.float32)], [P], 2)
-    with pytest.raises(ModelInvalidError, match=r"expected \[2, -1, 4\].*from 1 to 5"):
+    with pytest.raises(ModelInvalidError, match=r"expected \[2, -1, 4\].*from 0 to 5"):
         check_outputs("m", [np.zeros((2, 6, 4), np.float32)], [BOXES], 2)
     with pytest.raises(ModelInvalidError, match="is float64, expected FP32"):
         check_outputs("m", [np.zeros((2, 3))], [P], 2)
