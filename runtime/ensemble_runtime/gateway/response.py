@@ -73,7 +73,7 @@ def copy_tensor(array: Array) -> memoryview:
     """Copy a tensor's bytes. Unlike `tobytes`, this releases the GIL."""
     copy = np.empty(array.shape, array.dtype)
     np.copyto(copy, array)
-    return copy.data.cast("B")
+    return copy.reshape(-1).data.cast("B")  # an empty view can be cast only if it is flat
 
 
 def join_buffers(parts: Sequence[bytes | memoryview]) -> memoryview:

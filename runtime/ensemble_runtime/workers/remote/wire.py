@@ -147,7 +147,7 @@ def _encode_input(spec: TensorSpec, shape: tuple[int, ...]) -> dict[str, Any]:
 
 def _decode_output(spec: TensorSpec, rows: int, datatype: str, shape: tuple[int, ...], data: memoryview) -> Array:
     fits = len(shape) == len(spec.shape) + 1 and all(
-        1 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(shape[1:], spec.shape, strict=True)
+        0 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(shape[1:], spec.shape, strict=True)
     )
     if datatype != spec.datatype.value or shape[0] != rows or not fits:
         raise ValueError(f"output '{spec.name}' is {datatype} {list(shape)}")
