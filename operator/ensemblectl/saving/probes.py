@@ -227,6 +227,8 @@ def _truncates_texts(plain: PlainEnsemble, sample: Sample, columns: Sequence[Col
     shapes = []
     for count in (_LONG_WORDS, 2 * _LONG_WORDS):
         results = plain.preprocess(sample.change_first(_lengthen_texts(sample, columns, count)))
+        if not all(flat.has_rows for flat in results):  # the whole text may be a part of the structure
+            return False
         arrays = [to_array(leaf) for flat in results for leaf in flat.leaves]
         if any(values.dtype.kind == "O" for values in arrays):
             return False
