@@ -200,18 +200,18 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
     signature = spec.request_signature
     inputs = [
         TensorMetadata(
-            tensor.name,
-            tensor.datatype,
-            tensor.shape,
-            tensor.max_length,
-            tensor.max_bytes,
-            tuple(tensor.examples),
-            tensor.columns or (),
-            tensor.column_types or (),
-            tensor.media_types or (),
-            tensor.literal_values,
-            bool(tensor.allow_infinity),
-            tensor.is_json,
+            name=tensor.name,
+            datatype=tensor.datatype,
+            shape=tensor.shape,
+            max_length=tensor.max_length,
+            max_bytes=tensor.max_bytes,
+            examples=tuple(tensor.examples),
+            columns=tensor.columns or (),
+            column_types=tensor.column_types or (),
+            media_types=tensor.media_types or (),
+            literal_values=tensor.literal_values,
+            allow_infinity=bool(tensor.allow_infinity),
+            is_json=tensor.is_json,
         )
         for tensor in signature.inputs
     ]

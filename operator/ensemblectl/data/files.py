@@ -101,7 +101,8 @@ def find_sources(file: Path) -> Sources:
     files = list_files([str(file)], note)
     if not files[0].is_image:
         # As in `score`, an empty file among others has no rows.
-        return [Source.from_file(listed) for listed in [x for x in files if x.size] or files]
+        non_empty = [listed for listed in files if listed.size]
+        return [Source.from_file(listed) for listed in non_empty or files]
     folder = next(parent for parent in (file, *file.parents) if parent.is_dir())
     return ImageFolder(folder, tuple(folder / listed.name for listed in files))
 

@@ -205,7 +205,9 @@ def map_columns(
     """
     parts = select_columns(inputs, arrays, chosen, warn)
     used = {name for part in parts.values() for name in part}
-    if unused := [name for name in chosen or arrays if name not in used]:
+    candidates = chosen or arrays
+    unused = [name for name in candidates if name not in used]
+    if unused:
         warn(f"ignored columns: {format_names(unused)}")
     return {x.name: _assemble_input(x, parts[x.name], arrays) for x in inputs}
 

@@ -129,12 +129,14 @@ class JsonLinesReader(TableReader):
             has_records = has_records or any(block.records.values())
             yield self._convert_block(block, selection, {name: keys.get(name, name) for name in wanted})
             block = self._parse_block()
+        if not has_records:
+            return
         absent = [name for name in wanted if name not in keys]
-        if has_records and absent and absent == wanted:
+        if absent and absent == wanted:
             raise DataError(
                 f"{self.source}: missing columns: no line has the key '{absent[0]}', or any other one needed"
             )
-        for name in absent if has_records else ():
+        for name in absent:
             self._warn(f"warning: {self.source}: no line has the key '{name}', so all its values are missing")
 
     def _convert_block(self, block: _Block, selection: Selection, keys: dict[str, str]) -> Batch:
