@@ -40,12 +40,13 @@ class NodeAffinity:
             to_come: Whether the node is planned and does not exist yet.
         """
         fields = {"metadata.name": name}
-        return any(
-            (by_label or by_field)
-            and _matches_all(_select_decidable(by_label, labels) if to_come else by_label, labels)
-            and _matches_all(by_field, fields)
-            for by_label, by_field in self.terms
-        )
+        for by_label, by_field in self.terms:
+            if not by_label and not by_field:
+                continue  # in Kubernetes, an empty term matches no node
+            requirements = _select_decidable(by_label, labels) if to_come else by_label
+            if _matches_all(requirements, labels) and _matches_all(by_field, fields):
+                return True
+        return False
 
 
 def restrict_to_nodes(volume: str, nodes: Iterable[str]) -> NodeAffinity:
@@ -176,12 +177,13 @@ class NodeConstraints:
         """Return the reason for each GPU type of a node on which no image can run the ensemble's members."""
         if DeviceKind.GPU in self.kinds and self.can_use_gpus and not self.has_cuda:
             return {kind: f"placement.imageVariant 'onnx' has no CUDA for its {kind}" for kind in node.gpu_platforms}
-        return {
-            kind: reason
-            for kind, platform in node.gpu_platforms.items()
-            if DeviceKind.GPU in self.kinds
-            and (reason := explain_unsupported_gpu(kind, platform, self.frameworks, self.gpu_images))
-        }
+        if DeviceKind.GPU not in self.kinds:
+            return {}
+        reasons = {}
+        for gpu_type, platform in node.gpu_platforms.items():
+            if reason := explain_unsupported_gpu(gpu_type, platform, self.frameworks, self.gpu_images):
+                reasons[gpu_type] = reason
+        return reasons
 
     def can_preempt(self, occupant: Occupant) -> bool:
         """Return whether kube-scheduler would preempt the occupant for the ensemble's pods."""

@@ -50,8 +50,8 @@ def explain_unsupported_gpu(
 
 def describe_other_vendors(allocatable: Mapping[str, int]) -> Iterable[str]:
     """Return a note for each vendor other than NVIDIA whose device plugin offers GPUs on a node."""
-    return [
-        OTHER_VENDORS_NOTE.format(vendor=vendor)
-        for prefix, vendor in _OTHER_VENDORS.items()
-        if any(name.startswith(prefix) and count > 0 for name, count in allocatable.items())
-    ]
+    notes = []
+    for prefix, vendor in _OTHER_VENDORS.items():
+        if any(name.startswith(prefix) and count > 0 for name, count in allocatable.items()):
+            notes.append(OTHER_VENDORS_NOTE.format(vendor=vendor))
+    return notes

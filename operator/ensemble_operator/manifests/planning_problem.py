@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
@@ -123,7 +124,9 @@ def list_required_pair_profiles(
 ) -> Iterator[ProfileRequest]:
     """Yield the profiles of members with `partition` on each type of device pair."""
     for member in spec.members:
-        for device_type in pair_types(_filter_devices(spec, member, devices)) if member.partition is not None else ():
+        if member.partition is None:
+            continue
+        for device_type in pair_types(_filter_devices(spec, member, devices)):
             digest, precision = digests[member.name], member.precision.value
             yield ProfileRequest(digest, device_type, precision, member.batch_sizes, member.partition)
 
@@ -213,7 +216,10 @@ def _select_profiles(
     selected = {}
     for device_type in types:
         profile = profiles.get(digest, device_type, member.precision.value, partition)
-        if profile and (points := tuple(p for p in profile.points if p.batch_size in member.batch_sizes)):
+        if profile is None:
+            continue
+        points = tuple(point for point in profile.points if point.batch_size in member.batch_sizes)
+        if points:
             selected[device_type] = replace(profile, points=points)
     return selected
 
@@ -228,11 +234,12 @@ def _collect_interference(
     names: dict[str, list[str]] = {}
     for member in spec.members:
         names.setdefault(digests[member.name], []).append(member.name)
-    return {
-        (device_type, a, b): factor
-        for (profiled_type, one, other), factor in profiles.interference.items()
-        for device_type in types.get(profiled_type, (profiled_type,))
-        for a in names.get(one, ())
-        for b in names.get(other, ())
-        if a != b
-    }
+    factors = {}
+    for (profiled_type, digest, other_digest), factor in profiles.interference.items():
+        if digest not in names or other_digest not in names:
+            continue
+        device_types = types.get(profiled_type, (profiled_type,))
+        for device_type, name, other_name in product(device_types, names[digest], names[other_digest]):
+            if name != other_name:
+                factors[device_type, name, other_name] = factor
+    return factors

@@ -101,7 +101,8 @@ def build_replica_objects(
         objects.append(
             build_config_map(owner.metadata(config_name, common_labels | {labels.CONFIG: config_hash}), data)
         )
-        if claimed := [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]:
+        claimed = [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]
+        if claimed:
             objects.append(build_claim_template(owner.metadata(name, common_labels), claimed, settings))
 
         image = settings.image(ensemble, part.devices)

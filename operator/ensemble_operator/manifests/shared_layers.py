@@ -146,7 +146,9 @@ def _estimate_saved_seconds(members: Sequence[PlanMember], groups: Sequence[_Gro
     for names in groups:
         group = [member for member in members if member.name in names]
         fold = fuse_members(group)
-        for type_, profile in fold.profiles.items() if fold else ():
+        if fold is None:
+            continue
+        for type_, profile in fold.profiles.items():
             fused = profile.points[-1]
             separate = (member.profiles[type_].at(fused.batch_size) for member in group)
             saved += (sum(point.seconds for point in separate if point) - fused.seconds) / fused.batch_size

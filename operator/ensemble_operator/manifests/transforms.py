@@ -48,11 +48,13 @@ _MAX_REQUEST_ROWS = 65_536
 def get_transform_key(spec: EnsembleSpec) -> ProfileKey:
     """Return the key of the profile of an ensemble's transforms. Its digest covers all that determines their cost."""
     rows = derive_row_signature(spec)
+    transforms = []
+    for transform in spec.transforms or ():
+        files = transform.files or {}
+        identities = {role: file.sha256 or file.uri for role, file in files.items()}
+        transforms.append([transform.type, transform.options or {}, identities])
     content = {
-        "transforms": [
-            [each.type, each.options or {}, {role: x.sha256 or x.uri for role, x in (each.files or {}).items()}]
-            for each in spec.transforms or ()
-        ],
+        "transforms": transforms,
         "rows": [[x.name, x.datatype.value, x.shape, x.kind] for x in (*rows.inputs, *rows.outputs)],
         "itemShape": spec.objective.item_shape,
     }

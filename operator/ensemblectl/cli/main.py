@@ -1092,7 +1092,8 @@ def evaluate(
     from ensemblectl.cli.commands.evaluate import show_evaluation
     from ensemblectl.evaluate.ensemble import EvaluateOptions, has_tunable_cascade
 
-    if (source := data or log) is None or (data and log):
+    source = data or log
+    if source is None or (data and log):
         raise typer.BadParameter("requires exactly one of them", param_hint="--data or --log")
     if baseline is not None and not log:
         raise typer.BadParameter("requires --log", param_hint="--baseline")

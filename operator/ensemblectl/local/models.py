@@ -89,7 +89,11 @@ def fetch_missing(members: Iterable[Member]) -> None:
     Raises:
         RuntimeCommandError: A model cannot be fetched.
     """
-    remote = [m for m in members if m.model.sha256 and any(not s.uri.startswith("file://") for s in m.sources)]
+    remote = []
+    for member in members:
+        is_local = all(source.uri.startswith("file://") for source in member.sources)
+        if member.model.sha256 and not is_local:
+            remote.append(member)
     fetch_digests(remote, "--missing")
 
 
@@ -128,7 +132,11 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
     moved: dict[str, list[str]] = {}
     for i, member in enumerate(members):
         frameworks = sorted(list_frameworks([member])) if DeviceKind.GPU in member.device_kinds else ()
-        causes = {kind: cause for kind, gpu in gpus.items() for name in frameworks if (cause := probe(name, gpu.uuid))}
+        causes = {}
+        for kind, gpu in gpus.items():
+            for framework in frameworks:
+                if cause := probe(framework, gpu.uuid):
+                    causes[kind] = cause
         if len(causes) < len(gpus):
             skipped |= causes.keys()
             for kind, cause in causes.items():
