@@ -180,14 +180,15 @@ def _overlaps_batches(config: RuntimeConfig, device: Device) -> bool:
 
     Variable shapes rule this out, because rows are gathered per batch, and so does a partitioned member.
     """
+    if not device.overlaps or not config.has_fixed_shapes:
+        return False
     cells = [cell for cell in config.cells if cell.device == device.name]
+    if any(cell.second_device is not None for cell in cells):
+        return False
+    if device.kind is not DeviceKind.GPU:
+        return True
     names = {cell.member for cell in cells}
-    return (
-        device.overlaps
-        and config.has_fixed_shapes
-        and all(cell.second_device is None for cell in cells)
-        and (device.kind is not DeviceKind.GPU or can_share_gpu_process([m for m in config.members if m.name in names]))
-    )
+    return can_share_gpu_process([member for member in config.members if member.name in names])
 
 
 def can_share_gpu_process(members: Sequence[Member]) -> bool:

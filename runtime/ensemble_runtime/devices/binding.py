@@ -106,7 +106,9 @@ def _with_smt_siblings(cores: Iterable[int]) -> set[int]:
 
 def reclaim_cores(cores: set[int]) -> None:
     """Add cores to the affinity of all threads of this process, undoing `release_cores`."""
-    for thread in Path("/proc/self/task").iterdir() if cores else ():
+    if not cores:
+        return
+    for thread in Path("/proc/self/task").iterdir():
         with contextlib.suppress(ProcessLookupError):  # the thread has exited
             os.sched_setaffinity(int(thread.name), os.sched_getaffinity(int(thread.name)) | cores)
 

@@ -71,7 +71,9 @@ def check_engine_names(member: Member) -> None:
         ModelInvalidError: An entry matches none.
     """
     names, settings = ENGINES.list_names(), member.engines
-    for entry in (*(settings.pin or ()), *(settings.disable or ())) if settings else ():
+    if settings is None:
+        return
+    for entry in (*(settings.pin or ()), *(settings.disable or ())):
         if not fnmatch.filter(names, entry):
             raise ModelInvalidError(f"`engines`: '{entry}' matches no engine; expected one of {', '.join(names)}")
 
@@ -184,6 +186,8 @@ class _MemberBenchmark(ModelBenchmark):
 
     def warm_up(self, result: Model) -> None:
         """Run the verification shapes, so that a JIT compiler specializes as it did when it was timed."""
+        if self.is_slow:
+            return
         random = np.random.default_rng(0)
-        for size, length in () if self.is_slow else self.shapes:
+        for size, length in self.shapes:
             result.predict(make_batch(self.inputs, size, length, random))

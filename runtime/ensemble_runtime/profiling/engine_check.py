@@ -75,13 +75,14 @@ def check_engines(request: EngineCheckRequest, cache: Path) -> Iterator[dict[str
 def _list_engines(member: Member, kinds: Sequence[str]) -> list[str]:
     """Return the engines of some kinds that the manifest allows. A plug-in's format gets all other frameworks'."""
     framework = get_framework(member.model.format)
-    return [
-        name
-        for name in ENGINES.list_names()
-        for prefix, kind, *_ in [[*name.split("."), ""]]
-        if kind in kinds and (prefix == framework if framework else prefix not in FRAMEWORKS)
-        if member.allows_engine(name)
-    ]
+    engines = []
+    for name in ENGINES.list_names():
+        prefix, _, rest = name.partition(".")
+        kind, _, _ = rest.partition(".")
+        is_for_format = prefix == framework if framework else prefix not in FRAMEWORKS
+        if kind in kinds and is_for_format and member.allows_engine(name):
+            engines.append(name)
+    return engines
 
 
 def _group_members(members: Sequence[Member], files: Mapping[str, FetchedModel]) -> list[list[Member]]:

@@ -71,8 +71,9 @@ def _output_lengths(
         results = model.predict(make_batch(inputs, 1, length, random))
     except Exception:  # warm-up reports this
         return {}
-    return {
-        spec.name: max(size for size, dim in zip(result.shape[1:], spec.shape, strict=True) if dim == -1)
-        for spec, result in zip(outputs, results, strict=True)
-        if not spec.fixed and result.ndim == len(spec.shape) + 1
-    }
+    lengths = {}
+    for spec, result in zip(outputs, results, strict=True):
+        if not spec.fixed and result.ndim == len(spec.shape) + 1:
+            sizes = zip(result.shape[1:], spec.shape, strict=True)
+            lengths[spec.name] = max(size for size, declared in sizes if declared == -1)
+    return lengths

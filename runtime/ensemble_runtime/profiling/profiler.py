@@ -166,7 +166,8 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[MemberRecord | Pro
                 yield progress | {"batchSize": sizes[0]}
             peers = _disjoint_peers(device, request.peers)
             with check_training_versions(member, model.path):
-                for record in _measure_sizes(subject, device, peers, sizes, known) if sizes else ():
+                records = _measure_sizes(subject, device, peers, sizes, known) if sizes else ()
+                for record in records:
                     found[record["batchSize"]] = record
                     yield {**key, **record}
                     if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
