@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from unittest.mock import patch
+
 import joblib
 import numpy as np
+import pandas as pd
 import pytest
+from lightgbm import LGBMClassifier, LGBMRegressor
+from scipy import sparse
 from sklearn import ensemble
 from sklearn.calibration import CalibratedClassifierCV
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import StandardScaler
+from sklearn.preprocessing import FunctionTransformer, StandardScaler
+from xgboost import XGBClassifier, XGBRegressor
 
+from ensemble_runtime.backends.trees import sklearn as backend
 from ensemble_runtime.backends.trees.sklearn import describe_estimator
 from ensemble_runtime.config import Datatype, Member, ModelSource, TensorSpec
+from ensemble_runtime.engines.trees.compiled import CompiledForest
 from ensemble_runtime.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.members.loader import load_member
 
@@ -70,3 +79,106 @@ def test_subclass_of_a_forest_keeps_its_own_code():
     model = stack(ShiftedForest(5, random_state=0)).fit(ROWS, AMOUNTS)
 
     assert describe_estimator(model, 1).nested_forests is None
+
+
+def make_regressors(*names):
+    models = {
+        "forest": ensemble.RandomForestRegressor(10, random_state=0),
+        "histogram": ensemble.HistGradientBoostingRegressor(max_iter=10, categorical_features="from_dtype"),
+        "gradient": make_pipeline(StandardScaler(), ensemble.GradientBoostingRegressor(n_estimators=10)),
+        "xgboost": XGBRegressor(n_estimators=10, n_jobs=1, enable_categorical=True),
+        "lightgbm": LGBMRegressor(n_estimators=10, n_jobs=1, verbose=-1),
+    }
+    return [(name, models[name]) for name in names or models]
+
+
+def make_classifiers():
+    return [
+        ("forest", ensemble.ExtraTreesClassifier(10, random_state=0)),
+        ("histogram", ensemble.HistGradientBoostingClassifier(max_iter=10)),
+        ("gradient", ensemble.GradientBoostingClassifier(n_estimators=10)),
+        ("xgboost", XGBClassifier(n_estimators=10, n_jobs=1)),
+        ("lightgbm", LGBMClassifier(n_estimators=10, n_jobs=1, verbose=-1)),
+    ]
+
+
+def to_sparse(rows):
+    return sparse.csr_matrix(np.maximum(rows, 0))
+
+
+def add_gaps(rows):
+    return np.where(rows > 1, np.nan, rows)
+
+
+def add_category(rows):
+    signs = pd.Categorical(np.where(rows[:, 0] > 0, "plus", "minus"), ["plus", "minus"])
+    return pd.DataFrame({"amount": rows[:, 1], "sign": signs})
+
+
+def vote_after(function, *names):
+    return make_pipeline(FunctionTransformer(function), ensemble.VotingRegressor(make_regressors(*names)))
+
+
+def count_compiled_parts(model, folder, device) -> int:
+    """Compare a served model with its library, and return how many kernels have computed the batch."""
+    is_classifier = hasattr(model, "predict_proba")
+    expected = model.predict_proba(ROWS) if is_classifier else model.predict(ROWS)[:, None]
+    served, cache = load(model, "probabilities" if is_classifier else "prediction", expected.shape[1], folder, device)
+    assert cache.list_active() == ["trees.cpu.nested"]
+    np.testing.assert_allclose(served.model.predict([ROWS[:1]])[0], expected[:1], atol=1e-5)
+    with patch.object(CompiledForest, "add_up", autospec=True, side_effect=CompiledForest.add_up) as add_up:
+        np.testing.assert_allclose(served.model.predict([ROWS])[0], expected, atol=1e-5)
+    return add_up.call_count
+
+
+TREES_ON_TOP = ensemble.GradientBoostingRegressor(n_estimators=10)
+COMPOSITES = {
+    "stack": (make_pipeline(StandardScaler(), ensemble.StackingRegressor(make_regressors(), cv=2)), AMOUNTS, 5),
+    "binary": (ensemble.StackingClassifier(make_classifiers(), cv=2, passthrough=True), CLASSES > 0, 5),
+    "vote": (ensemble.VotingClassifier(make_classifiers(), voting="soft", weights=[1, 2, 3, 4, 5]), CLASSES, 5),
+    "dropped": (ensemble.StackingRegressor([("unused", "drop"), *make_regressors("xgboost")], cv=2), AMOUNTS, 1),
+    "sparse": (vote_after(to_sparse, "forest", "xgboost", "lightgbm"), AMOUNTS, 3),
+    "missing": (vote_after(add_gaps, "forest", "histogram", "xgboost", "lightgbm"), AMOUNTS, 4),
+    "categories": (vote_after(add_category, "histogram", "xgboost", "lightgbm"), AMOUNTS, 3),
+    "trees on top": (ensemble.StackingRegressor(make_regressors("forest", "xgboost"), TREES_ON_TOP, cv=2), AMOUNTS, 1),
+    "labels": (ensemble.StackingClassifier(make_classifiers()[:1], cv=2, stack_method="predict"), CLASSES, 0),
+}
+
+
+@pytest.mark.parametrize("name", COMPOSITES)
+def test_trees_are_compiled_where_rounding_cannot_flip_a_result(name, tmp_path, core):
+    model, targets, parts = COMPOSITES[name]
+    np.random.seed(0)
+    model.fit(ROWS[:100], targets[:100])
+
+    assert count_compiled_parts(model, tmp_path, core) == parts
+
+
+def test_misread_part_is_not_compiled(tmp_path, core, monkeypatch, caplog):
+    model = ensemble.VotingRegressor(make_regressors("forest", "lightgbm")).fit(ROWS, AMOUNTS)
+    read_tree = backend.read_tree
+
+    def shift_thresholds(*arguments):
+        tree = read_tree(*arguments)
+        return replace(tree, threshold=tree.threshold + 1e-6)
+
+    monkeypatch.setattr(backend, "read_tree", shift_thresholds)
+
+    assert count_compiled_parts(model, tmp_path, core) == 1
+    assert "RandomForestRegressor is not compiled" in caplog.text
+
+
+def test_forests_keep_their_loop_without_numba(tmp_path, core, monkeypatch):
+    monkeypatch.setattr("ensemble_runtime.engines.trees.nested.has_numba", lambda: False)
+    model = ensemble.VotingRegressor(make_regressors("forest", "lightgbm")).fit(ROWS, AMOUNTS)
+
+    assert count_compiled_parts(model, tmp_path, core) == 0
+
+
+@pytest.mark.parametrize(("name", "value", "cause"), [("forest", np.inf, "infinity"), ("gradient", np.nan, "NaN")])
+def test_compiled_part_rejects_what_its_library_rejects(name, value, cause, tmp_path, core):
+    model = ensemble.VotingRegressor(make_regressors(name)).fit(ROWS, AMOUNTS)
+    served, _ = load(model, "prediction", 1, tmp_path, core)
+
+    with pytest.raises(ValueError, match=cause):
+        served.model.predict([np.full((1, 4), value)])

@@ -14,7 +14,7 @@ from ensemble_runtime.backends.trees.lineage import is_from_library
 from ensemble_runtime.backends.trees.model import Estimator
 from ensemble_runtime.config.model_description import FeatureUse
 
-_MAX_FEATURES = 4096
+MAX_DENSE_FEATURES = 4096
 """An engine reads a dense matrix. A wider one, such as that of a text vectorizer, stays sparse in its library."""
 
 
@@ -25,7 +25,7 @@ def has_unplaced_categories(booster: Estimator) -> bool:
 
 def can_expose_booster(head: Any, step: Any, booster: Estimator) -> bool:
     """Return whether the matrix that a pipeline's last step reads can be built without its library."""
-    if booster.read_forest is None or len(booster.features) > _MAX_FEATURES:
+    if booster.read_forest is None or len(booster.features) > MAX_DENSE_FEATURES:
         return False
     has_unnamed_categories = any(x.use is FeatureUse.CODE and not x.categories for x in booster.features)
     if has_unnamed_categories or has_unplaced_categories(booster):

@@ -18,6 +18,11 @@ from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 Transform = Callable[[Array], Array]
 """Maps a matrix to another with as many rows."""
 
+MAX_NODES = 2_000_000
+"""Building an engine takes several hundred bytes per node."""
+_MIN_NESTED_TREES = 10
+"""Fewer trees within another estimator are not worth loading the compiled kernel."""
+
 
 def identity(values: Array) -> Array:
     """Return the values unchanged."""
@@ -68,6 +73,12 @@ class Forest:
     to_code: Transform = np.trunc
     """Rounds the value of a categorical feature to its code."""
 
+    @property
+    def fits_engines(self) -> bool:
+        """Whether the model is a plain sum of trees, and not too large."""
+        nodes = sum(len(tree.left) for tree in self.trees)
+        return self.link is not None and 0 < nodes <= MAX_NODES
+
     def check(self, features: int) -> None:
         """Check everything from which an engine derives an index.
 
@@ -113,11 +124,29 @@ def softmax(scores: Array) -> Array:
 
 
 @dataclass(frozen=True)
+class NestedPart:
+    """A tree model within a stack or vote, one of whose methods the compiled kernel may replace."""
+
+    model: Any
+    method: str
+    estimator: Estimator
+    """Its `transform` takes the method's argument."""
+
+    def read_compilable_forest(self) -> Forest | None:
+        """Return the trees, or None if they stay in their library."""
+        assert self.estimator.read_forest is not None
+        forest = self.estimator.read_forest()
+        return forest if forest.fits_engines and len(forest.trees) >= _MIN_NESTED_TREES else None
+
+
+@dataclass(frozen=True)
 class NestedForests:
-    """The random forests within a scikit-learn estimator that is no forest itself."""
+    """The tree models within a scikit-learn estimator that is no forest itself."""
 
     estimator: Any
     forests: Sequence[Any]
+    """All random forests, including those that are also among `parts`."""
+    parts: Sequence[NestedPart]
     bind: Callable[[Any], Callable[[Any], Array]]
     """Returns the `predict_frame` of a copy of the estimator."""
 

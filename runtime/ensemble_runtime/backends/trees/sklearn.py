@@ -16,10 +16,25 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import catboost, lightgbm, xgboost
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
-from ensemble_runtime.backends.trees.booster_steps import can_expose_booster, expose_booster, has_unplaced_categories
+from ensemble_runtime.backends.trees.booster_steps import (
+    MAX_DENSE_FEATURES,
+    can_expose_booster,
+    expose_booster,
+    has_unplaced_categories,
+)
+from ensemble_runtime.backends.trees.composites import list_replaceable_calls
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
-from ensemble_runtime.backends.trees.model import Estimator, Forest, NestedForests, Tree, identity, sigmoid, softmax
+from ensemble_runtime.backends.trees.model import (
+    Estimator,
+    Forest,
+    NestedForests,
+    NestedPart,
+    Tree,
+    identity,
+    sigmoid,
+    softmax,
+)
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
@@ -197,7 +212,10 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         # Earlier releases served the labels under this name.
         labels = replace(estimator, predict=bind("predict"), predict_frame=bind("predict"), output_name="prediction")
         return replace(estimator, alternative=labels)
-    return _expose_trees(estimator, model, booster, method, convert)
+    estimator = _expose_trees(estimator, model, booster, method, convert)
+    if estimator.read_forest is not None:
+        return estimator
+    return replace(estimator, nested_forests=_find_nested_forests(model, method, convert, threads))
 
 
 def _bind_method(model: Any, name: str, convert: Callable[[Any], Any]) -> Callable[[Any], Array]:
@@ -218,11 +236,32 @@ def _expose_trees(
         return _expose_forest(estimator, head, last, method, convert)
     if booster is not None and last is steps[-1] and can_expose_booster(head, last, booster):
         return expose_booster(estimator, head, last, booster, convert)
+    return estimator
+
+
+def _find_nested_forests(model: Any, method: str, convert: Callable[[Any], Any], threads: int) -> NestedForests | None:
     forests = list(filter(_is_random_forest, _walk(model, set())))
-    if not forests:
-        return estimator
-    bind = partial(_bind_method, name=method, convert=convert)
-    return replace(estimator, nested_forests=NestedForests(model, forests, bind))
+    parts = []
+    for inner_model, inner_method in list_replaceable_calls(model, method):
+        part = _describe_part(inner_model, inner_method, threads)
+        if part is not None:
+            parts.append(part)
+    if not forests and not parts:
+        return None
+    return NestedForests(model, forests, parts, partial(_bind_method, name=method, convert=convert))
+
+
+def _describe_part(model: Any, method: str, threads: int) -> NestedPart | None:
+    """Describe an estimator within another, if its trees determine the result of the method."""
+    booster = _try_wrap_booster(model, threads)
+    if booster is None and not _is_forest(model):
+        return None
+    tree_method = "predict_proba" if hasattr(model, "predict_proba") else "predict"
+    is_dense = 0 < getattr(model, "n_features_in_", 0) <= MAX_DENSE_FEATURES
+    if method != tree_method or not is_dense:
+        return None
+    estimator = _expose_trees(Estimator((), getattr(model, method), None), model, booster, method, identity)
+    return None if estimator.read_forest is None else NestedPart(model, method, estimator)
 
 
 def _is_random_forest(model: Any) -> bool:

@@ -15,7 +15,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import random_rows
-from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
+from ensemble_runtime.backends.trees.model import MAX_NODES, Forest, TabularModel, Transform
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import are_outputs_close, measure_tree_scale
 from ensemble_runtime.config import Device, TensorSpec
@@ -27,8 +27,6 @@ from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.tables.frame_columns import flatten_inputs
 
-MAX_NODES = 2_000_000
-"""Building an engine takes several hundred bytes per node."""
 LARGE_FOREST_NODES = 200_000
 """Converting a larger forest to ONNX costs much memory and start-up time."""
 HAS_KERNEL = "has kernel"
@@ -207,6 +205,35 @@ def _get_predictor(model: Model) -> Transform:
     return model.predictor
 
 
+class ThresholdCases:
+    """The library's predictions at and beside the split thresholds, and with missing values."""
+
+    def __init__(self, rows: Array, predict: Transform, random: np.random.Generator) -> None:
+        """Run the library on variations of the result of `draw_threshold_rows`."""
+        steps = random.integers(-1, 2, rows.shape)
+        near = np.nextafter(rows, np.where(steps, np.copysign(np.inf, steps), rows).astype(rows.dtype))
+        expected = predict(near)
+        self.output_dtype = expected.dtype
+        self._scale = measure_tree_scale(expected)
+        self._cases = [("at the split thresholds", near, expected), ("for one row", near[:1], predict(near[:1]))]
+
+        gaps = np.where(random.random(rows.shape) < _MISSING_RATE, np.nan, rows)[: BATCH_SIZES[-1] - 1]
+        self.accepts_missing = True
+        try:
+            self._cases.append(("with missing values", gaps, predict(gaps)))
+        except ValueError:  # scikit-learn's GradientBoosting rejects them
+            self.accepts_missing = False
+
+    def find_mismatch(self, predict: Transform) -> str | None:
+        """Describe the first case in which an engine's predictions differ."""
+        for description, matrix, expected in self._cases:
+            actual = predict(matrix).reshape(len(matrix), -1)
+            expected = expected.reshape(len(matrix), -1)[:, -actual.shape[1] :]  # both probabilities, or the second
+            if not are_outputs_close([expected], [actual], TOLERANCE, [self._scale]):
+                return f"outputs differ from the library's by more than {TOLERANCE:g} {description}"
+        return None
+
+
 class ThresholdBenchmark(Benchmark[Model]):
     """Verifies and times predictors on feature matrices that are drawn from the model's own splits.
 
@@ -227,26 +254,14 @@ class ThresholdBenchmark(Benchmark[Model]):
         return draw_threshold_rows(nodes, self._random)
 
     @cached_property
-    def _cases(self) -> list[tuple[str, Array, Array]]:
-        """The description, the matrix and the library's predictions of each verified batch."""
-        rows, predict = self.ordinary_rows, _get_predictor(self._target.model)
-        steps = self._random.integers(-1, 2, rows.shape)
-        near = np.nextafter(rows, np.where(steps, np.copysign(np.inf, steps), rows).astype(rows.dtype))
-        cases = [("at the split thresholds", near, predict(near)), ("for one row", near[:1], predict(near[:1]))]
-        gaps = np.where(self._random.random(rows.shape) < _MISSING_RATE, np.nan, rows)[: BATCH_SIZES[-1] - 1]
-        try:
-            return [*cases, ("with missing values", gaps, predict(gaps))]
-        except ValueError:  # scikit-learn's GradientBoosting rejects them
-            return cases
+    def _cases(self) -> ThresholdCases:
+        return ThresholdCases(self.ordinary_rows, _get_predictor(self._target.model), self._random)
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`."""
-        scale = measure_tree_scale(self._cases[0][2])
-        for description, matrix, expected in self._cases:
-            actual = _get_predictor(result)(matrix).reshape(len(matrix), -1)
-            expected = expected.reshape(len(matrix), -1)[:, -actual.shape[1] :]  # both probabilities, or the second
-            if not are_outputs_close([expected], [actual], TOLERANCE, [scale]):
-                return f"outputs differ from the library's by more than {TOLERANCE:g} {description}"
+        mismatch = self._cases.find_mismatch(_get_predictor(result))
+        if mismatch is not None:
+            return mismatch
         if self._table_case is not None:
             inputs, expected_outputs = self._table_case
             scales = list(map(measure_tree_scale, expected_outputs))
