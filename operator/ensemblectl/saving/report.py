@@ -28,6 +28,8 @@ class SaveReport:
     flipped: Mapping[str, int] = field(default_factory=dict)
     """By result, the number of stored records for which a member's rounding in the server has crossed a boundary."""
     was_served: bool = False
+    acceleration: Mapping[str, str] = field(default_factory=dict)
+    """For each member, whether it has engines. The text starts with "accelerated" or "not accelerated"."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -39,8 +41,16 @@ class SaveReport:
             outcome = "the results change with the clock, so only the other steps were compared; these match"
         if self.flipped:
             outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
-        lines = [f"saved {self.manifest} (members: {formats})", outcome, *(f"warning: {x}" for x in self.warnings)]
+        lines = [f"saved {self.manifest} (members: {formats})", outcome, *self._list_acceleration()]
+        lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
+
+    def _list_acceleration(self) -> list[str]:
+        """Return one line for all members with the same description, such as the folds of a model."""
+        groups: dict[str, list[str]] = {}
+        for name, description in self.acceleration.items():
+            groups.setdefault(description, []).append(name)
+        return [f"{', '.join(names)}: {description}" for description, names in groups.items()]
 
     def _ipython_display_(self) -> None:
         """Show nothing in a notebook, where the text has just been printed."""

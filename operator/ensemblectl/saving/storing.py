@@ -26,7 +26,7 @@ from ensemblectl.saving.writers import tabular
 from ensemblectl.saving.writers.causes import describe_failure
 from ensemblectl.saving.writers.onnx_files import write_keras
 from ensemblectl.saving.writers.sizes import list_other_sizes, run_examples
-from ensemblectl.saving.writers.stored import Example, StoredMember, Task, UnsuitableError
+from ensemblectl.saving.writers.stored import NOT_ACCELERATED, Example, StoredMember, Task, UnsuitableError
 
 _NETWORK_EXAMPLES = 8
 _CLASS_NAME = "Member"
@@ -168,4 +168,4 @@ def _write_python_member(task: Task) -> StoredMember:
     settings: dict[str, object] = {"inputs": {spec.name: spec.name for spec in task.inputs}}
     if not is_torch:
         settings["device_kinds"] = (DeviceKind.CPU,)
-    return StoredMember(path, fields, settings)
+    return StoredMember(path, fields, settings, acceleration=NOT_ACCELERATED)

@@ -19,6 +19,8 @@ from ensemblectl.saving.prober import Prober
 
 CAUSE_CHARACTERS = 160
 """The report has so much of a library's message."""
+ACCELERATED = "accelerated where an engine is faster on the server"
+NOT_ACCELERATED = "not accelerated"
 
 
 class UnsuitableError(Exception):
@@ -64,6 +66,8 @@ class StoredMember:
     warnings: Sequence[str] = ()
     features: Sequence[Feature] | None = None
     """For a tabular format, the features that its backend matches to columns."""
+    acceleration: str = ACCELERATED
+    """Whether the file has engines, in the words of the report."""
 
 
 @contextmanager

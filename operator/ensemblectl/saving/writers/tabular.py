@@ -22,6 +22,7 @@ from ensemble_runtime.functions.layout import Form
 from ensemblectl.authoring.columns import is_category_use
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.pickling import pickle_estimator
+from ensemblectl.saving.writers.acceleration import describe_tree_engines
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
 
 
@@ -98,8 +99,10 @@ def _write_booster(task: Task, library: str) -> StoredMember:
         model.save_model(str(path))
     backend = get_backend(name)
     assert isinstance(backend, TabularBackend)
-    settings, features = _find_settings(task, backend.parse(path, 1))
-    return StoredMember(path, {"format": name}, settings, features=features)
+    estimator = backend.parse(path, 1)
+    settings, features = _find_settings(task, estimator)
+    acceleration = describe_tree_engines(estimator)
+    return StoredMember(path, {"format": name}, settings, features=features, acceleration=acceleration)
 
 
 def _remove_training_record(metadata: Any) -> None:
@@ -110,7 +113,8 @@ def _remove_training_record(metadata: Any) -> None:
 
 
 def _write_pickle(task: Task) -> StoredMember:
-    settings, features = _find_settings(task, _describe(task.model.model))
+    estimator = _describe(task.model.model)
+    settings, features = _find_settings(task, estimator)
     pickled = pickle_estimator(_copy_as_it_predicts(task.model.model))
     path = task.make_path(".pkl")
     path.write_bytes(pickled.content)
@@ -119,7 +123,7 @@ def _write_pickle(task: Task) -> StoredMember:
     except ModelInvalidError as error:
         raise UnsuitableError("it holds no estimator of scikit-learn or of a boosting library") from error
     source = {"format": ModelFormat.SKLEARN, "allow_pickle": True, "trained_with": pickled.header.pins}
-    return StoredMember(path, source, settings, features=features)
+    return StoredMember(path, source, settings, features=features, acceleration=describe_tree_engines(estimator))
 
 
 def _find_settings(task: Task, estimator: Estimator) -> tuple[dict[str, Any], Sequence[Feature]]:
