@@ -60,6 +60,7 @@ from ensemblectl.saving.settings.merge import merge_settings
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
 from ensemblectl.saving.unbatched.limits import describe_serialized_limits, list_serialized_tensors
+from ensemblectl.saving.writers.acceleration import describe_acceleration
 from ensemblectl.saving.writers.stored import StoredMember
 from ensemblectl.verify.report import describe_flips
 
@@ -173,6 +174,7 @@ def save(
         warnings += provide_packages(draft, generated["spec"], captures, runs_trials=verify)
         warnings += [*captures.list_warnings(), *captures.describe_files(sample.records)]
         warnings += _write_settings(generated, settings, draft, destination)
+        acceleration = describe_acceleration(plain.definition.models, stored, _read_generated(draft)["spec"])
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
     difference = None if check.largest_difference is None else check.largest_difference + drift
@@ -181,7 +183,15 @@ def save(
     warnings += plain.prober.list_warnings()
     warnings += _list_limits(signature)
     report = SaveReport(
-        destination / MANIFEST, formats, cases.records, len(data), difference, warnings, flipped, was_served=verify
+        destination / MANIFEST,
+        formats,
+        cases.records,
+        len(data),
+        difference,
+        warnings,
+        flipped,
+        was_served=verify,
+        acceleration=acceleration,
     )
     with show_notes():
         note(str(report))
