@@ -29,10 +29,11 @@ _MEMORY_MIB = 384
 _SHARED_VOLUMES = ("config", "update", "cache")
 
 
-def select_download_secrets(spec: EnsembleSpec, runtime_release: int) -> dict[str, str]:
+def select_download_secrets(spec: EnsembleSpec, runtime_release: int, *, is_head: bool = True) -> dict[str, str]:
     """Return the Secrets that new pods get sidecars for, by the keys of `list_version_files`."""
     sources = list_version_files(spec)
-    if runtime_release < FIRST_RELEASE_WITH_FITTED_FIELDS:
+    replaces_fitted_files = is_head and runtime_release >= FIRST_RELEASE_WITH_FITTED_FIELDS
+    if not replaces_fitted_files:
         for key in list_fitted_files(spec):
             del sources[key]
     secrets = {key: source.secret_name for key, source in sources.items() if source.secret_name}

@@ -86,7 +86,6 @@ def build_replica_objects(
     spec_version = hash_version(ensemble.spec, digests)
     pod_revision = pod_revision or PodRevision(spec_version)
     common_labels = labels.build_common_labels(owner.name)
-    download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release)
 
     def name_pod(part: PodPlan) -> str:
         return make_pod_name(owner.name, hash_replica(plan, pod_revision, collisions), copy, part.index)
@@ -126,6 +125,7 @@ def build_replica_objects(
         spec = template.spec
         add_serving_settings(spec, config.serving)
         add_update_volume(spec)
+        download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release, is_head=part.head)
         add_download_sidecars(spec, download_secrets, settings)
         if part.head:
             mount_serving_secrets(spec, ensemble.spec.serving)

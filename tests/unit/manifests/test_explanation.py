@@ -30,10 +30,12 @@ def build_pods(**background):
     return sorted(zip(pods, files, strict=True), key=lambda pair: "shard" in json.loads(pair[1]["config.json"]))
 
 
-def test_only_a_container_of_the_head_gets_the_secret():
+def test_only_the_download_containers_of_the_head_get_the_secret():
     (head, files), (shard, shard_files) = build_pods(uri="s3://private/background.npz", secretName="rows")
 
-    (fetch,) = (x for x in head["spec"]["initContainers"] if x.get("envFrom") == [{"secretRef": {"name": "rows"}}])
+    secret = [{"secretRef": {"name": "rows"}}]
+    fetch, sidecar = (x for x in head["spec"]["initContainers"] if x.get("envFrom") == secret)
+    assert "fetch-updates" in sidecar["command"]
     request = json.loads(files[fetch["command"][-1].rpartition("/")[2]])
     assert [member["model"]["sha256"] for member in request["members"]] == [SHA]
     background = json.loads(files["config.json"])["explanation"]["background"]

@@ -190,13 +190,14 @@ def _check_pods(good: ServedSpec, desired: PendingSpec, pods: Sequence[AdoptedPo
     if not all(pod.is_updatable for pod in own):
         return "the pods were created without support for in-place updates"
     for pod in own:
-        if obstacle := _check_secrets(good, desired, dict(pod.download_secrets)):
+        if obstacle := _check_secrets(good, desired, pod):
             return obstacle
     return None if any(pod.ready for pod in own) else "no pod is ready"
 
 
-def _check_secrets(good: ServedSpec, desired: PendingSpec, available: Mapping[str, str]) -> str | None:
-    """Return why a pod whose sidecars have these Secrets, by file, cannot download the new files."""
+def _check_secrets(good: ServedSpec, desired: PendingSpec, pod: AdoptedPod) -> str | None:
+    """Return why a pod's sidecars cannot download the new files with the Secrets that they have."""
+    available = dict(pod.download_secrets)
     spec = desired.spec
     replaced = (member for member in spec.members if desired.digests[member.name] != good.record.digests[member.name])
     needed = {member.name: member.model.secret_name for member in replaced}
@@ -204,7 +205,7 @@ def _check_secrets(good: ServedSpec, desired: PendingSpec, available: Mapping[st
         needed[SAMPLES_KEY] = spec.verification.secret_name
     before = list_fitted_files(good.spec)
     for key, source in list_fitted_files(spec).items():
-        if source != before[key]:
+        if pod.is_head and source != before[key]:
             needed[key] = source.secret_name
     for file, secret in needed.items():
         if secret == available.get(file):
