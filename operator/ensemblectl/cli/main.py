@@ -82,7 +82,10 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     help=(
         "Serve an ensemble of models from one manifest.\n\n"
-        "Start with `ensemblectl init FILES... > ensemble.yaml`, and serve it with `ensemblectl up ensemble.yaml`. "
+        "Create it with `ensemblectl.save(...)` in Python, or with `ensemblectl init FILES... > ensemble.yaml`. "
+        "Then run `ensemblectl up ensemble.yaml`."
+    ),
+    epilog=(
         "Results go to stdout, and messages to stderr.\n\n"
         "Exit codes: 0 success, 2 usage error, 3 finished except for bad rows, "
         "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
