@@ -217,7 +217,7 @@ class Placement(Schema):
     )
     image: Image | None = optional(
         "Image of the serving and profiling pods, derived from a runtime image of the operator's version. It needs the "
-        "Helm value `allowCustomCode`. Default: the smallest runtime image that fits."
+        "Helm value `customCodeNamespaces` or `allowCustomCode`. Default: the smallest runtime image that fits."
     )
     image_variant: Literal["onnx", "full", "cuda12"] | None = optional(
         "The runtime image whose torch and CUDA the pods need: onnx (neither), full (CUDA 13) or cuda12. It describes "

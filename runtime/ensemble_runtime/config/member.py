@@ -99,7 +99,8 @@ class ModelSource(Schema):
     )
     class_name: _ClassName | None = optional("For format Python, the class with the methods `load` and `predict`.")
     allow_code: bool | None = optional(
-        "Permit format Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`."
+        "Permit format Python, which runs the file's code. A cluster also needs the Helm value "
+        "`customCodeNamespaces` or `allowCustomCode`."
     )
     modules: tuple[_ModuleFile, ...] | None = optional(
         "For a pickle in format SKLearn, the Python files beside it that it imports. `sha256` covers them too.",

@@ -213,7 +213,7 @@ spec:
                           type: string
                         allowCode:
                           description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
-                            `allowCustomCode`.
+                            `customCodeNamespaces` or `allowCustomCode`.
                           type: boolean
                         modules:
                           description: For a pickle in format SKLearn, the Python files beside it that it imports. `sha256`
@@ -519,7 +519,7 @@ spec:
                           type: string
                         allowCode:
                           description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
-                            `allowCustomCode`.
+                            `customCodeNamespaces` or `allowCustomCode`.
                           type: boolean
                         modules:
                           description: For a pickle in format SKLearn, the Python files beside it that it imports. `sha256`
@@ -1577,7 +1577,7 @@ spec:
                       type: boolean
                     allowCode:
                       description: Permit the types Python and Functions, which run a file's code. A cluster also needs the
-                        Helm value `allowCustomCode`.
+                        Helm value `customCodeNamespaces` or `allowCustomCode`.
                       type: boolean
                   required:
                   - type
@@ -1695,7 +1695,7 @@ spec:
                         type: string
                       allowCode:
                         description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
-                          `allowCustomCode`.
+                          `customCodeNamespaces` or `allowCustomCode`.
                         type: boolean
                       modules:
                         description: For a pickle in format SKLearn, the Python files beside it that it imports. `sha256`
@@ -2836,7 +2836,8 @@ spec:
                     type: string
                   image:
                     description: 'Image of the serving and profiling pods, derived from a runtime image of the operator''s
-                      version. It needs the Helm value `allowCustomCode`. Default: the smallest runtime image that fits.'
+                      version. It needs the Helm value `customCodeNamespaces` or `allowCustomCode`. Default: the smallest
+                      runtime image that fits.'
                     maxLength: 512
                     pattern: ^[A-Za-z0-9][-A-Za-z0-9._:/@]*$
                     type: string

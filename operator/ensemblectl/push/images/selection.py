@@ -85,7 +85,7 @@ def pin_environment(
 
     if image is not None:
         document["spec"].setdefault("placement", {})["image"] = image
-        note("an ensemble with its own image needs the Helm value allowCustomCode, and nodes that can pull the image")
+        note("an own image needs the Helm value customCodeNamespaces or allowCustomCode, and nodes that can pull it")
     if variant is not None:
         document["spec"].setdefault("placement", {})["imageVariant"] = variant
 

@@ -74,7 +74,7 @@ class TransformSpec(Schema):
     allow_pickle: bool | None = optional("Permit files whose loading can run code from the file.")
     allow_code: bool | None = optional(
         "Permit the types Python and Functions, which run a file's code. A cluster also needs the Helm value "
-        "`allowCustomCode`."
+        "`customCodeNamespaces` or `allowCustomCode`."
     )
 
     @property
