@@ -38,7 +38,14 @@ class DataFrame(Protocol):
 
 
 class Ensemble:
-    """An ensemble that runs in child processes of this one. Create it with `load`; `predict` is thread-safe."""
+    """An ensemble that runs in child processes of this one. Create it with `load`; `predict` is thread-safe.
+
+    Example:
+        Predict the rows of a DataFrame with a saved ensemble::
+
+            with ensemblectl.Ensemble.load("price/ensemble.yaml") as ensemble:
+                prices = ensemble.predict(houses)["prediction"]
+    """
 
     def __init__(self, server: OfflineServer) -> None:
         self._server = server

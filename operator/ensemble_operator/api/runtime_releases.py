@@ -78,6 +78,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.files.trainedWith": 6,
     "serving.modelName": 6,
     "members.model.className=SavedTorchMember": 7,
+    "transforms.options.postprocess": 7,
     "transforms.options.inputs.encoding": 7,
     "transforms.options.outputs.encoding": 7,
     "members.engines.pin=*nested*": 7,

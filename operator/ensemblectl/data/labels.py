@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.rules import TRANSFORM_RULE, rule_traits
+from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns, normalize_name
 from ensemble_runtime.tables.parsing import MISSING_VALUES, parse_number
@@ -454,7 +454,10 @@ def with_item_outputs(spec: EnsembleSpec) -> EnsembleSpec:
     for output in spec.request_signature.outputs:
         fields = {name: getattr(output, name) for name in TensorSpec.model_fields}
         outputs.append(_without_logits(TensorSpec.model_construct(**fields)))
-    changes = {"outputs": tuple(outputs), "combination": _without_logits(spec.combination), "transforms": None}
+    combination = _without_logits(spec.combination)
+    if has_postprocess(spec):  # the rule implies nothing about the results of the user's function
+        combination = Combination(rule=TRANSFORM_RULE, predictions=Predictions.VALUES)
+    changes = {"outputs": tuple(outputs), "combination": combination, "transforms": None}
     return spec.model_copy(update=changes)
 
 

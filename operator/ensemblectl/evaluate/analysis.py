@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
+from pathlib import Path
 
 import numpy as np
 
 from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.links import apply_link
 from ensemble_runtime.combine.outputs import combine_outputs
+from ensemble_runtime.commands.base import DEFAULT_CACHE
 from ensemble_runtime.config import Member, OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
@@ -25,6 +27,7 @@ from ensemblectl.evaluate.baseline_scores import compare_with_baseline, select_b
 from ensemblectl.evaluate.breakdown import describe_classes, describe_worst_rows
 from ensemblectl.evaluate.cascade_fitting import CascadeFitter
 from ensemblectl.evaluate.commands import EvaluationRequest
+from ensemblectl.evaluate.postprocessed import PostprocessedResults
 from ensemblectl.evaluate.report import (
     Analysis,
     BaselineScores,
@@ -49,13 +52,23 @@ _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """The target agreements for which the report lists a cascade."""
 
 
-def evaluate(request: EvaluationRequest) -> Analysis:
+def evaluate(request: EvaluationRequest, cache: Path = DEFAULT_CACHE) -> Analysis:
     """Evaluate members, the ensemble, and the ensemble without each of them."""
     try:
         with np.load(request.arrays, allow_pickle=False) as file:
             arrays = {name: file[name] for name in file.files}
     except (OSError, ValueError) as error:
         raise ManifestError(f"{request.arrays}: {error}") from error
+    results = None
+    if request.postprocessed is not None:
+        results = PostprocessedResults(request.postprocessed, request.output.name, request.texts, cache)
+        arrays["members"] = np.stack([results.compute({member: 1.0}) for member in range(len(request.members))])
+    return _evaluate_finite_rows(request, arrays, results)
+
+
+def _evaluate_finite_rows(
+    request: EvaluationRequest, arrays: Mapping[str, Array], results: PostprocessedResults | None
+) -> Analysis:
     usable = find_finite_rows([arrays["answers"], *arrays["members"], *arrays.get("memberVariances", ())])
     if "baseline" in arrays:
         usable &= find_finite_rows([arrays["baseline"]])
@@ -63,8 +76,12 @@ def evaluate(request: EvaluationRequest) -> Analysis:
         raise DataError(f"data: output '{request.output.name}' is NaN in every row; fill in the missing values")
     if not usable.all():
         arrays = {name: x[:, usable] if name.startswith("member") else x[usable] for name, x in arrays.items()}
-    report = _Evaluation(request, arrays).report()
     positions = np.flatnonzero(usable)
+    if results is None:
+        report = _Evaluation(request, arrays).report()
+    else:
+        results.items = positions
+        report = _PostprocessedEvaluation(request, arrays, results).report()
     for worst in report.get("worstRows", ()):
         worst["row"] = int(positions[worst["row"]])  # the caller's rows include those with NaN
     return report | {"nanRows": int((~usable).sum())}
@@ -315,6 +332,17 @@ class _Evaluation:
             return f"rule {self._rule.rule} has no weights"
         if len(self._predictions) < MIN_ROWS:
             return f"cross-validation needs at least {MIN_ROWS} labelled rows"
+        combine = self._make_weighted_rule(name)
+        rows = len(self._predictions)
+        *folds, (fitted, _) = fit_weights(combine, self._objective, len(self._names), rows, self._work)
+        statistics = self._statistics.copy()
+        for counts, held_out in folds:
+            statistics[held_out] = self._metric.measure(combine(counts))[held_out]
+        members = dict(zip(self._names, fitted, strict=True))
+        return {"rule": str(name), "members": members, "objective": self._objective.name, **self._compare(statistics)}
+
+    def _make_weighted_rule(self, name: str) -> Callable[[Sequence[int]], Array]:
+        """Return a function from a weight for each member to the predictions of a rule."""
         rule, values = self._rule.model_copy(update={"rule": name}), self._values
         outputs = [output.model_copy(update={"rule": None}) for output in self._outputs]
         is_linear = rule_traits(name).linear
@@ -327,10 +355,21 @@ class _Evaluation:
             arrays = [array[chosen] for array in values]
             return self._task.arrange(combine_outputs(outputs, rule, [counts[i] for i in chosen], arrays))
 
-        rows = len(self._predictions)
-        *folds, (fitted, _) = fit_weights(combine, self._objective, len(self._names), rows, self._work)
-        statistics = self._statistics.copy()
-        for counts, held_out in folds:
-            statistics[held_out] = self._metric.measure(combine(counts))[held_out]
-        members = dict(zip(self._names, fitted, strict=True))
-        return {"rule": str(name), "members": members, "objective": self._objective.name, **self._compare(statistics)}
+        return combine
+
+
+class _PostprocessedEvaluation(_Evaluation):
+    """Combines the members' rows, and not their results, because `postprocess` need not be linear."""
+
+    def __init__(self, request: EvaluationRequest, arrays: Mapping[str, Array], results: PostprocessedResults) -> None:
+        super().__init__(request, arrays)
+        self._results = results
+        self._rule = self._rule.model_copy(update={"rule": results.combination.rule})
+        self._work += results.work
+
+    def _combine(self, chosen: Sequence[int]) -> Array:
+        weights = {member: self._members.weights[member] for member in chosen}
+        return self._task.arrange([self._results.compute(weights)])
+
+    def _make_weighted_rule(self, name: str) -> Callable[[Sequence[int]], Array]:
+        return lambda counts: self._task.arrange([self._results.compute(dict(enumerate(counts)), name)])

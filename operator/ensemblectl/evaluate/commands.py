@@ -6,9 +6,13 @@ from pathlib import Path
 
 from pydantic import Field
 
-from ensemble_runtime.commands.base import Command
+from ensemble_runtime.commands.base import CACHE, Command
+from ensemble_runtime.commands.item_split import SplitRequest
 from ensemble_runtime.config import Combination, Schema, TensorSpec
 from ensemblectl.evaluate.report import Analysis
+
+MEMBER_ROWS = "member-rows.npz"
+"""The outputs for all rows as ``OUTPUT@MEMBER``, and in `items` the item of each row."""
 
 
 class EvaluatedMember(Schema):
@@ -40,6 +44,9 @@ class EvaluationRequest(Schema):
     texts: tuple[str, ...] = Field((), description="For an output of text, what each number in `arrays` stands for.")
     are_items: bool = Field(False, description="The rows are the results of transforms, which merged combined rows.")
     subsets_skipped: str | None = Field(None, description="A reason why the rule does not apply to these results.")
+    postprocessed: SplitRequest | None = Field(
+        None, description="The items on which `postprocess` computes `members`. Their folder has `MEMBER_ROWS`."
+    )
     agreement: float | None = Field(None, gt=0.5, lt=1, description="Target agreement of the cascade to find.")
     eased: float | None = Field(None, gt=0.5, lt=1, description="Lower target agreement for use under load.")
 
@@ -50,4 +57,5 @@ EVALUATE = Command(
     "ensemblectl.evaluate.analysis:evaluate",
     EvaluationRequest,
     Analysis,
+    (CACHE,),
 )

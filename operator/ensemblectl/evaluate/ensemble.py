@@ -21,7 +21,7 @@ from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec, joins_quantiles
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.stacking import is_stacked
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.client.inference import is_ragged
@@ -45,9 +45,10 @@ from ensemblectl.evaluate.baseline import (
     dump_baseline_dependents,
     read_baseline,
 )
-from ensemblectl.evaluate.commands import EVALUATE, EvaluationRequest
+from ensemblectl.evaluate.commands import EVALUATE, MEMBER_ROWS, EvaluationRequest
 from ensemblectl.evaluate.items import explain_missing_subsets, predict_items
 from ensemblectl.evaluate.manifest_updates import write_cascade, write_weights
+from ensemblectl.evaluate.member_rows import can_score_members, predict_member_rows, select_fitting_members
 from ensemblectl.evaluate.rendering import (
     parse_metric,
 )
@@ -67,6 +68,7 @@ from ensemblectl.tuning.stored_outputs import recall_outputs
 
 _ROWS_PER_REQUEST = 256
 _NO_MEMBER_RESULTS = "with the rule Transform, a single member has no result"
+_NO_FIXED_ROWS = "that needs outputs of a fixed shape, and a rule that applies to any members"
 _Outputs = Mapping[str, Any]
 """The arrays of the combined outputs by name, and of the members' as `<output>@<member>`."""
 
@@ -219,11 +221,60 @@ def _evaluate_items(
     else:
         return _evaluate_logged_items(manifest.ensemble, output, options)
     predictions = _Predictions(*predict_items(manifest, options.profiles, held_out), baseline=baseline)
-    if not rule_traits(spec.combination.rule).combines:
-        return _evaluate_without_members(manifest.ensemble, predictions, options, _NO_MEMBER_RESULTS)
+    if not rule_traits(with_item_outputs(spec).combination.rule).combines:
+        return _evaluate_function_results(manifest, _infer_kind(spec, predictions), options)
     items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
     scored = with_item_outputs(drop_cascade(manifest.ensemble).spec)
     return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
+
+
+def _infer_kind(spec: EnsembleSpec, predictions: _Predictions) -> _Predictions:
+    held_out = predictions.held_out
+    if not has_open_kind(with_item_outputs(spec), held_out.output):
+        return predictions
+    return replace(predictions, held_out=infer_result_kind(held_out, predictions.outputs[held_out.output.name]))
+
+
+def _evaluate_function_results(
+    manifest: Manifest, predictions: _Predictions, options: EvaluateOptions
+) -> tuple[_Predictions, EvaluationReport]:
+    """Score the results of the user's code, and the members through `postprocess` or else on their own outputs."""
+    spec = manifest.ensemble.spec
+    held_out = predictions.held_out
+    reason = _NO_FIXED_ROWS if has_postprocess(spec) else _NO_MEMBER_RESULTS
+    if not can_score_members(spec, held_out):
+        return _evaluate_without_members(manifest.ensemble, predictions, options, reason)
+    served = predictions.outputs[held_out.output.name]
+    with tempfile.TemporaryDirectory() as folder:
+        rows = predict_member_rows(manifest, options.profiles, held_out.arrays, Path(folder))
+        if has_postprocess(spec):
+            write_npz(Path(folder) / MEMBER_ROWS, {"items": rows.items, **rows.outputs})
+            stand_ins = {member.name: served for member in rows.split.members}  # only the runtime runs the function
+            return predictions, _evaluate_members(spec, predictions, stand_ins, options, {"postprocessed": rows.split})
+    fitting = select_fitting_members(rows, held_out.output, served)
+    if not fitting:
+        return _evaluate_without_members(manifest.ensemble, predictions, options, reason)
+    settings = {"subsetsSkipped": "`combine` needs every member; save with `rule` and `postprocess` instead"}
+    report = _evaluate_members(spec, predictions, fitting, options, settings)
+    report["ensemble"]["secondsPerRow"] = sum(_get_costs(predictions, each.name)["seconds"] for each in spec.members)
+    return predictions, report
+
+
+def _evaluate_members(
+    spec: EnsembleSpec,
+    predictions: _Predictions,
+    results: Mapping[str, Any],
+    options: EvaluateOptions,
+    settings: Mapping[str, object],
+) -> EvaluationReport:
+    """Score the ensemble beside the members that have `results`."""
+    name = predictions.held_out.output.name
+    outputs = {f"{name}@{member}": values for member, values in results.items()}
+    predictions = replace(predictions, outputs={**predictions.outputs, **outputs})
+    spec = with_item_outputs(spec)
+    members = tuple(member for member in spec.members if member.name in results)
+    scored = spec.model_copy(update={"members": members, "combination": to_scoring_combination(spec.combination)})
+    return _evaluate(scored, predictions, None, _parse_metric_option(options), settings={"areItems": True, **settings})
 
 
 def _evaluate_logged_items(
@@ -234,7 +285,7 @@ def _evaluate_logged_items(
     reason = "the log has no results of single members if a transform merges them; use --data"
     if not rule_traits(ensemble.spec.combination.rule).combines:
         reason = _NO_MEMBER_RESULTS
-    predictions, report = _evaluate_without_members(ensemble, logged, options, reason)
+    predictions, report = _evaluate_without_members(ensemble, _infer_kind(ensemble.spec, logged), options, reason)
     return predictions, report | {"log": counts}
 
 
@@ -243,11 +294,6 @@ def _evaluate_without_members(
 ) -> tuple[_Predictions, EvaluationReport]:
     """Score only the ensemble's results. The report gives `reason` for the lack of members."""
     spec = with_item_outputs(drop_cascade(ensemble).spec)
-    held_out = predictions.held_out
-    if has_open_kind(spec, held_out.output):
-        held_out = infer_result_kind(held_out, predictions.outputs[held_out.output.name])
-        predictions = replace(predictions, held_out=held_out)
-
     # The runtime scores an ensemble beside its members, so the results also stand in for one member.
     stand_in = spec.members[0].model_copy(update={"shadow": False, "weight": 1.0})
     copies = {f"{name}@{stand_in.name}": values for name, values in predictions.outputs.items()}

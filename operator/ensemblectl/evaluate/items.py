@@ -1,7 +1,7 @@
 """Predicts held-out items through transforms that merge the outputs, such as boxes in a photo's pixels.
 
 The server has no result of a single member for such an item. Each member is therefore served alone, with the same
-transforms. With the rule Transform that is impossible, and only the ensemble has results.
+transforms. With the rule Transform or `postprocess`, only the ensemble is served here; see `member_rows`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.config import OutputKind, Rule, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.errors import DataError
 from ensemblectl.client.inference import InferenceResult, RequestSender, split_rows
 from ensemblectl.client.results import stack_items
@@ -56,7 +57,7 @@ def predict_items(
         plan = server.plan
     combined = dict(outputs)
     has_member_results = rule_traits(manifest.ensemble.spec.combination.rule).combines
-    if has_member_results:
+    if has_member_results and not has_postprocess(manifest.ensemble.spec):
         for member in members:
             results = combined
             if len(members) > 1:

@@ -33,7 +33,8 @@ def write_weights(file: Path, report: EvaluationReport) -> bool:
     weights = {name: count // divisor for name, count in fitted["members"].items()}
     listed = ", ".join(f"{name} {weight}" for name, weight in weights.items())
     before = read_manifest(file, to_evaluate=True).ensemble.spec
-    output = next(output for output in before.outputs if output.name == report["output"])
+    # A result of `postprocess` need not be named like an output of the rule.
+    output = next((output for output in before.outputs if output.name == report["output"]), before.outputs[0])
     is_weighted = rule_traits(before.combination.of(output, before.outputs).rule).weighted
     if output.rule is not None and not is_weighted:
         raise DataError(f"{file}: set `rule: {fitted['rule']}` on output '{output.name}', and the weights {listed}")

@@ -4,7 +4,8 @@ The rows are split at random. Calibration rows give the INT8 ranges. Search rows
 variant of each member, and from those a sequence of ever cheaper and less exact configurations. Test rows then decide
 how far along that sequence to go, so a poor sequence can only cost speed.
 
-With the rule Transform, whole items take the place of these rows, and members run on all rows of each.
+With the rule Transform or `postprocess`, whole items take the place of these rows, and members run on all rows of each.
+A joint search still orders its configurations by the rule's output, but tests their final results.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.config import Combination, Predictions
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.metrics import Array
 from ensemblectl.optimize.commands import OptimizationRequest
-from ensemblectl.optimize.item_results import ItemCombiner
 from ensemblectl.optimize.report import (
     CandidateReport,
     Cost,
@@ -33,6 +34,7 @@ from ensemblectl.optimize.report import (
 from ensemblectl.tuning.commands import SearchScope
 from ensemblectl.tuning.configurations import Configuration, Option, Simulator
 from ensemblectl.tuning.held_out_test import PASSED, HeldOutTest, Labels, Outcome, choose_step, judge_steps
+from ensemblectl.tuning.item_results import ItemCombiner
 from ensemblectl.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.tuning.precision import count_test_rows_needed, order_choices, split_rows
 from ensemblectl.tuning.report import NoReport
@@ -73,7 +75,7 @@ class _Optimization:
             self._items = ItemCombiner(request.items, np.load(request.folder / "items.npy"), cache)
             changes = {"outputs": self._items.outputs, "combination": Combination(predictions=Predictions.VALUES)}
             self._scored = self._config.model_copy(update=changes)
-        self._item_results: dict[tuple[Configuration, bytes], Outputs] = {}
+        self._item_results: dict[tuple[Configuration | None, bytes], tuple[Outputs, Array]] = {}
         self._runner = VariantRunner(self._config, request.folder, cache, emit)
         self._references = self._runner.measure_references(self._list_member_rows(self._rows["search"]))
         self._variants = [[reference] for reference in self._references]
@@ -151,10 +153,11 @@ class _Optimization:
 
     def _make_problem(self, scope: SearchScope) -> SearchProblem:
         # The calibration rows are not tested, so they can help to search.
-        rows = np.concatenate([self._rows["calibration"], self._rows["search"]])
+        rows = self._list_member_rows(np.concatenate([self._rows["calibration"], self._rows["search"]]))
         variants = dict.fromkeys([*self._references, *(variant for own in self._choices for variant in own)])
         self._runner.require(list(variants), rows, "running the other search rows")
-        expected, _ = self._combine_references(rows)
+        outputs = [reference.get_outputs(rows) for reference in self._references]
+        expected, _ = self._reference_simulator.combine(self._unchanged, outputs)
         is_finite = find_finite_rows(expected)
         if not is_finite.any():
             raise DataError("data: the result of every search row is NaN; fill in the missing values")
@@ -162,7 +165,7 @@ class _Optimization:
         return SearchProblem(
             config=self._config,
             simulator=self._simulator,
-            agreement=self._agreement,
+            agreement=Agreement(self._config, self._request.tolerance, expected) if self._items else self._agreement,
             expected=[values[is_finite] for values in expected],
             references=[options[reference] for reference in self._references],
             options=[[options[variant] for variant in own] for own in self._choices],
@@ -200,7 +203,9 @@ class _Optimization:
         expected, _ = self._combine_references(rows)
         test = HeldOutTest(self._scored, self._agreement, self._request.agreement, expected, labels)
         if measures_all:
-            self._runner.measure(self._list_variants(*steps), rows, "testing the other precisions")
+            self._runner.measure(
+                self._list_variants(*steps), self._list_member_rows(rows), "testing the other precisions"
+            )
 
         @functools.cache
         def measure_step(index: int) -> Outcome | None:
@@ -230,20 +235,25 @@ class _Optimization:
     def _list_member_rows(self, rows: Array) -> Array:
         return rows if self._items is None else self._items.list_rows(rows)
 
-    def _combine(self, step: Configuration, rows: Array) -> tuple[Outputs, Array]:
-        variants = self._list_variants(step)
+    def _combine(self, step: Configuration | None, rows: Array) -> tuple[Outputs, Array]:
+        """Return the results and each member's share of the rows. Without a step, they are those of FP32."""
+        key = step, rows.tobytes()
+        if key in self._item_results:
+            return self._item_results[key]
+        variants = self._references if step is None else self._list_variants(step)
+        simulator = self._reference_simulator if step is None else self._simulator
         outputs = [variant.get_outputs(self._list_member_rows(rows)) for variant in variants]
         if self._items is None:
-            return self._simulator.combine(step, outputs)
-        key = step, rows.tobytes()
-        if key not in self._item_results:  # each call preprocesses the items again
-            self._item_results[key] = self._items.combine(rows, outputs)
-        return self._item_results[key], np.ones(len(variants))
+            return simulator.combine(step or self._unchanged, outputs)
+        if rule_traits(self._config.combination.rule).combines:
+            combined, loads = simulator.combine(step or self._unchanged, outputs)
+            self._item_results[key] = self._items.postprocess(rows, combined), loads
+        else:
+            self._item_results[key] = self._items.combine(rows, outputs), np.ones(len(variants))
+        return self._item_results[key]
 
     def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
-        if self._items is not None:
-            return self._combine(self._unchanged, rows)
-        return self._reference_simulator.combine(self._unchanged, [x.get_outputs(rows) for x in self._references])
+        return self._combine(None, rows)
 
     def _report(self, steps: Sequence[Configuration], tests: Sequence[Verdict]) -> OptimizationReport:
         _, loads = self._combine_references(self._rows["test" if steps else "search"])

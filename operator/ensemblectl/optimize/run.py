@@ -14,13 +14,13 @@ from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.config import Member, RuntimeConfig, features
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemblectl.choices import SearchPart
 from ensemblectl.data.annotations import BoxLabels
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.item_rows import ItemRows, run_split, split_items, write_items
-from ensemblectl.data.labels import Arrays, HeldOutSet, read_held_out
+from ensemblectl.data.labels import Arrays, HeldOutSet, read_held_out, with_item_outputs
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note
 from ensemblectl.optimize.commands import OPTIMIZE, OptimizationRequest
@@ -79,7 +79,8 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
     """
     ensemble, scope = _read_ensemble(file, options)
     held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
-    compares_items = not rule_traits(ensemble.spec.combination.rule).combines
+    has_rule = rule_traits(ensemble.spec.combination.rule).combines
+    compares_items = _compares_items(ensemble.spec)
     if ensemble.spec.transforms and not compares_items:
         held_out = _split_into_rows(ensemble.spec, held_out, one_per_item=scope is not None)
     replaces_cascade = scope is not None and SearchPart.CASCADE in scope.searched
@@ -90,7 +91,7 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
         else:
             fields = dict(prepare_request(config, held_out.arrays, Path(name)))
         fields |= {"agreement": options.agreement, "tolerance": options.tolerance, "maxRows": options.max_rows}
-        if scope is not None and not compares_items:  # the rule Transform leaves only the precisions
+        if scope is not None and has_rule:  # the rule Transform leaves only the precisions
             fields["scope"] = scope.to_request()
         request = parse_request(OptimizationRequest, fields)
         if options.labels is not None:
@@ -104,12 +105,17 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
     return Optimization(report, ensemble, config.members)
 
 
+def _compares_items(spec: EnsembleSpec) -> bool:
+    """Return whether the user's code computes the results, so that agreeing rows do not imply agreeing results."""
+    return has_postprocess(spec) or not rule_traits(spec.combination.rule).combines
+
+
 def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsemble, Scope | None]:
     ensemble = read_manifest(file, to_evaluate=True).ensemble
     spec = ensemble.spec
     if conflict := features.explain_exclusion(spec, features.OPTIMIZE):
         raise DataError(conflict)
-    compares_parts = rule_traits(spec.combination.rule).combines and not keeps_outputs(spec)
+    compares_parts = not _compares_items(spec) and not keeps_outputs(spec)
     if options.labels is not None and compares_parts:
         raise DataError(
             "--labels: they belong to whole items, and results are compared on the rows that the transforms make; "
@@ -169,4 +175,5 @@ def _read_targets(spec: EnsembleSpec, held_out: HeldOutSet, request: Optimizatio
     run_command(OPTIMIZE, request.model_copy(update={"preview": True}))
     preview = np.load(request.folder / "preview.npy")
     rows = len(next(iter(held_out.arrays.values())))
-    return held_out.targets(spec, np.broadcast_to(np.fmax.reduce(preview), (rows, *preview.shape[1:])))
+    results = np.broadcast_to(np.fmax.reduce(preview), (rows, *preview.shape[1:]))
+    return held_out.targets(with_item_outputs(spec), results)

@@ -24,7 +24,7 @@ def write_background(
     Raises:
         SaveError: The ensemble cannot be explained.
     """
-    results = signature.results or () if rule is None else map(ItemSpec.from_tensor, rule.outputs)
+    results = signature.results or map(ItemSpec.from_tensor, rule.outputs if rule else ())
     obstacle = find_obstacle(ItemSignature(tuple(signature.record), tuple(results)))
     if obstacle is not None:
         raise SaveError(f"explain: {obstacle}; remove the argument")

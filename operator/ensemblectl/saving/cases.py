@@ -110,13 +110,14 @@ def _encode_rows(signature: Signature, run: Run) -> Tensors:
 def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Tensors) -> StoredRequest:
     inputs = encode_sample(signature.layout.record, run.sample)
     rows = conform_tensors("save", rows, map(ItemSpec.from_tensor, signature.inputs), count_rows(rows))
+    results = _stack_results(run.results, signature.results or ())
     if rule is None:
-        results = _stack_results(run.results, signature.results or ())
         own_outputs = _name_own_outputs(signature, run)
         outputs = {name: pad_rows(values, count_rows(rows)) for name, values in own_outputs.items()}
     else:
-        results = rule.compute_results(signature.members, run.outputs)
-        outputs = {**results, **_name_rule_inputs(signature, rule, run)}
+        combined = rule.compute_results(signature.members, run.outputs)
+        outputs = {**combined, **_name_rule_inputs(signature, rule, run)}
+        results = results or combined
     return StoredRequest(inputs, results, [RowBatch(rows, outputs)])
 
 

@@ -36,7 +36,7 @@ def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Ru
             steps.append(f"member '{model.name}'")
     has_dated_results = _reads_clock(plain, lambda run: plain.combine(run.sample, run.outputs), runs)
     if has_dated_results:
-        steps.append("function 'combine'")
+        steps.append(f"function '{definition.last_function}'")
 
     for step in steps:
         warnings.append(

@@ -110,8 +110,20 @@ class Definition:
     models: Sequence[Model]
     functions: Sequence[Function]
     combine: Callable[[Any, Any], Any] | None
+    """The function that returns the results. With `has_postprocess`, it gets the rule's output."""
     is_batched: bool
     functions_mode: CpuMode | None = None
+    has_postprocess: bool = False
+
+    @property
+    def has_rule(self) -> bool:
+        """Whether a built-in rule combines the members."""
+        return self.combine is None or self.has_postprocess
+
+    @property
+    def last_function(self) -> str:
+        """The argument of `save` that `combine` came from."""
+        return "postprocess" if self.has_postprocess else "combine"
 
     @property
     def has_user_code(self) -> bool:

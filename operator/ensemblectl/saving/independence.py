@@ -36,7 +36,8 @@ def check_repeatable(plain: PlainEnsemble, runs: Sequence[Run]) -> None:
             if not is_same_value(before, again):
                 raise SaveError(f"function '{function.name}' is random: it returns other values each time; {remedy}")
         if not are_same_results(run.results, plain.combine(run.sample, run.outputs)):
-            raise SaveError(f"function 'combine' is random: it returns other values each time; {remedy}")
+            name = plain.definition.last_function
+            raise SaveError(f"function '{name}' is random: it returns other values each time; {remedy}")
     for model in definition.models:
         if not is_same_output(runs[0].outputs[model.name], plain.predict(model, runs[0].arguments[model.function])):
             raise SaveError(f"member '{model.name}' is random: it returns other values each time; {remedy}")
@@ -99,7 +100,7 @@ def _list_dependent_steps(plain: PlainEnsemble, together: Run, row: int, *, runs
                 return [f"member '{model.name}' on its preprocessed rows"]
             outputs[model.name] = own if is_padded(outputs[model.name], own) else outputs[model.name]
     if not are_same_results(together.results[row : row + 1], plain.combine(record, outputs)):
-        return ["function 'combine'"]
+        return [f"function '{plain.definition.last_function}'"]
     return []
 
 

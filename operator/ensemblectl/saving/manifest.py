@@ -56,17 +56,18 @@ def build_spec(
         "combination": combination,
     }
     if signature.has_transform:
-        spec["transforms"] = [_describe_transform(signature, files)]
+        spec["transforms"] = [_describe_transform(signature, rule, files)]
     spec["inputs"] = list(map(_dump, signature.inputs))
     spec["outputs"] = list(map(_dump, signature.outputs if rule is None else rule.outputs))
     return spec
 
 
-def _describe_transform(signature: Signature, files: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Mapping[str, Any]) -> dict[str, Any]:
     options = FunctionsOptions(
         inputs=tuple(signature.record),
         outputs=signature.results and tuple(signature.results),
         batched=signature.is_batched,
+        postprocess=rule is not None and signature.results is not None,
     )
     return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}
 

@@ -127,7 +127,7 @@ def declare_tensor_result(name: str, arrays: Sequence[Array]) -> ItemSpec:
     Raises:
         SaveError: No tensor holds them all.
     """
-    place = f"function 'combine': result '{name}'"
+    place = f"result '{name}'"
     datatype, _ = find_datatype(place, arrays)
     return ItemSpec(name=name, datatype=datatype, **_describe_result(place, datatype, arrays))
 

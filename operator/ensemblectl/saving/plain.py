@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
@@ -133,8 +133,10 @@ class PlainEnsemble:
         """The calling convention of each member that has run."""
         self.prober = Prober()
         """Every call on a synthetic input goes through it."""
-        self.has_free_outputs = definition.combine is not None and not definition.is_batched
+        self.has_free_outputs = not definition.has_rule and not definition.is_batched
         """Whether a member may return any structure. A rule and a batched function need rows."""
+        self.apply_rule: Callable[[Mapping[str, Flat]], Any] | None = None
+        """Returns the argument of `postprocess`. It is derived from the first runs, which have no results yet."""
         self._has_only_rows = True
         """Whether all arguments have had a batch axis for the records of `data`."""
 
@@ -215,10 +217,14 @@ class PlainEnsemble:
 
     def combine(self, sample: Sample, outputs: Mapping[str, Flat], rows: Sequence[int] | None = None) -> list[Result]:
         """Return the result of each record, or only of these rows."""
-        if self.definition.combine is None:
+        awaits_rule = self.definition.has_postprocess and self.apply_rule is None
+        if self.definition.combine is None or awaits_rule:
             return []
-        values = {name: flat.copy_value() for name, flat in outputs.items()}
-        with _running("function 'combine'"):
+        if self.apply_rule is None:
+            values = {name: flat.copy_value() for name, flat in outputs.items()}
+        else:
+            values = self.apply_rule(outputs)
+        with _running(f"function '{self.definition.last_function}'"):
             result = self.definition.combine(values, self._make_argument(sample))
             by_record = split_result(result, len(sample.frame)) if self.definition.is_batched else [result]
             wanted = by_record if rows is None else [by_record[row] for row in rows]
@@ -255,5 +261,5 @@ def _check_single_row(model: Model, arguments: Flat, output: Flat) -> None:
     if arguments.rows > 1 and has_same_rows:
         raise SaveError(
             f"a rule combines members and not rows, but '{model.name}' gets {arguments.rows} for one item; pass "
-            "`combine` with a function that merges them, or give a single row a batch axis with `x[None]`"
+            "`postprocess` with a function that merges them, or give a single row a batch axis with `x[None]`"
         )

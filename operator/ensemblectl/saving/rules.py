@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,14 +13,16 @@ from ensemble_runtime.backends.trees.backend import format_class
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.rules import builtin_rules, rule_traits
+from ensemble_runtime.functions.structures import rebuild, to_array
 from ensemble_runtime.members.postprocess import sigmoid, softmax
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.messages import format_names
 from ensemblectl.saving.definition import Model
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.outputs import MemberOutputs, are_distributions
-from ensemblectl.saving.plain import Flat
+from ensemblectl.saving.outputs import MemberOutputs, are_distributions, declare_outputs
+from ensemblectl.saving.plain import Flat, PlainEnsemble, Run
 from ensemblectl.saving.sample import encode_texts
+from ensemblectl.saving.unbatched.arrangement import arrange_runs
 from ensemblectl.saving.writers.tabular import is_classifier
 
 
@@ -60,6 +63,37 @@ class RuleSetup:
                 arrays.append(own)
             values.append(np.stack(arrays))
         return values
+
+
+def attach_rule(plain: PlainEnsemble, weighting: Weighting | None, runs: Sequence[Run]) -> list[Run]:
+    """Make plain Python apply the rule before any `postprocess`, and return the runs with their results.
+
+    Raises:
+        SaveError: The members do not suit the rule, or the function fails.
+    """
+    if weighting is None or not plain.definition.has_postprocess:
+        return list(runs)
+    arrangement = arrange_runs(plain, runs, len(runs))
+    members = [arrangement.describe_member(model, growth=None) for model in plain.definition.models]
+    outputs, _ = declare_outputs(members, is_shared=True)
+    plain.apply_rule = partial(_apply_rule, set_up_rule(weighting, members, outputs, notes=[]), members)
+    return [replace(run, results=plain.combine(run.sample, run.outputs)) for run in runs]
+
+
+def _apply_rule(rule: RuleSetup, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> Any:
+    """Return the rule's output for one run, in the structure of the first member's."""
+    try:
+        values = rule.convert_outputs(members, outputs)
+    except ValueError as error:
+        shapes = ", ".join(f"{list(flat.leaves[0].shape)} from '{name}'" for name, flat in outputs.items())
+        raise SaveError(f"a rule needs the same rows from all members, but got {shapes}; pass `combine`") from error
+    specs = []
+    for spec, stacked in zip(rule.outputs, values, strict=True):
+        specs.append(spec.model_copy(update={"shape": stacked.shape[2:]}))  # a probe may have another size
+    combined = combine_outputs(specs, rule.combination, rule.weights, values)
+    first = members[0]
+    leaves = [to_array(rows[0, ...] if first.is_wrapped else rows) for rows in combined]
+    return rebuild(outputs[first.model.name].structure, leaves)
 
 
 def read_weighting(

@@ -50,7 +50,7 @@ from ensemblectl.saving.reference.own_models import measure_drift, run_own_model
 from ensemblectl.saving.reference.whole_data import check_index_unneeded, check_whole_data
 from ensemblectl.saving.remedies import verify_draft
 from ensemblectl.saving.report import SaveReport
-from ensemblectl.saving.rules import RuleSetup, read_weighting, set_up_rule
+from ensemblectl.saving.rules import RuleSetup, attach_rule, read_weighting, set_up_rule
 from ensemblectl.saving.sample import Sample, read_sample
 from ensemblectl.saving.samples import build_samples, list_unchecked_steps
 from ensemblectl.saving.settings.argument import check_settings, read_argument
@@ -84,6 +84,7 @@ def save(
     data: Any,
     rule: str | None = None,
     weights: Mapping[str, float] | Sequence[float] | None = None,
+    postprocess: Callable[[Any, Any], Any] | None = None,
     batched: bool = False,
     verify: bool = True,
     explain: bool = False,
@@ -92,6 +93,12 @@ def save(
     """Write models and the functions around them into a folder, whose ``ensemble.yaml`` can be served without an edit.
 
     It prints its progress and its report on standard error.
+
+    Example:
+        Average two models of the logarithm of a price, and serve the price::
+
+            members = {"trees": (trees, engineer), "linear": (linear, engineer)}
+            ensemblectl.save("price", members, postprocess=lambda mean, frame: np.exp(mean), data=houses, batched=True)
 
     Args:
         folder: The destination, whose name is the ensemble's. The files of an earlier `save` in it are replaced,
@@ -104,6 +111,7 @@ def save(
             array a tensor.
         rule: Without `combine`, a built-in rule. The default is the mean.
         weights: The members' weights in that rule, by name or in their order.
+        postprocess: Takes the rule's output for a record's rows, and the record. It returns what `combine` may return.
         batched: Whether the functions take a DataFrame, and return one row for each of its rows.
         verify: Whether to serve the folder from a new process, and compare its results with those of plain Python.
         explain: Whether to enable explanations, and store 100 records of `data` as their background.
@@ -113,17 +121,15 @@ def save(
     Raises:
         EnsembleError: The ensemble cannot be served as it is, or the served results differ. The folder is unchanged.
     """
-    if combine is not None and (rule is not None or weights is not None):
-        raise SaveError(
-            "`rule` and `weights` replace `combine`; pass only one kind, or weight the outputs in `combine`"
-        )
+    last_function = _choose_last_function(combine, postprocess, has_rule=rule is not None or weights is not None)
     destination = Path(folder).expanduser()
     settings = read_argument(manifest)
     progress = _Progress()
-    members, combine, data = adapt_polars(members, combine, data, is_batched=batched)
+    members, last_function, data = adapt_polars(members, last_function, data, is_batched=batched)
     needs_tensors = isinstance(members, Mapping) and not all(map(has_function, members.values()))
     sample, record = read_sample(data, _MAX_BATCHED_RECORDS, needs_tensors=needs_tensors)
-    plain = PlainEnsemble(read_definition(members, combine, record, is_batched=batched))
+    definition = read_definition(members, last_function, record, is_batched=batched)
+    plain = PlainEnsemble(replace(definition, has_postprocess=postprocess is not None))
     weighting = None if combine is not None else read_weighting(rule, weights, list(members))
 
     with (
@@ -135,6 +141,7 @@ def save(
         check_settings(settings, read_earlier(destination).tree, [model.member for model in plain.definition.models])
         with record_opened_files(captures.paths):
             runs = _run_sample(plain, data, sample, record, progress)
+            runs = attach_rule(plain, weighting, runs)
         warnings: list[str] = []
         check_repeatable(plain, runs)
         own_outputs = run_own_models(plain, runs, progress.show, warnings)
@@ -196,6 +203,19 @@ def save(
     with show_notes():
         note(str(report))
     return report
+
+
+def _choose_last_function(combine: Any, postprocess: Any, *, has_rule: bool) -> Any:
+    """Return the function that computes the results, or None."""
+    if combine is None:
+        if postprocess is not None and not callable(postprocess):
+            raise SaveError(f"postprocess: got a {type(postprocess).__name__}, expected a function")
+        return postprocess
+    if postprocess is not None:
+        raise SaveError("`postprocess` follows a rule, which `combine` replaces; pass only one of the two functions")
+    if has_rule:
+        raise SaveError("`rule` and `weights` replace `combine`; pass a function that follows them as `postprocess`")
+    return combine
 
 
 class _Progress:
@@ -340,7 +360,7 @@ class _Writer:
         layout = self.signature.layout
         objects = {
             "preprocess": [each.function for each in definition.functions],
-            "combine": definition.combine,
+            definition.last_function: definition.combine,
             CLASSES_KEY: layout.output_classes,
         }
         needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)

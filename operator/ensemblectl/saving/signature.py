@@ -115,7 +115,7 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
             truncated.update(layout.tensors)
 
     members = [arrangement.describe_member(model, inputs[model.function].growth) for model in definition.models]
-    outputs, output_layouts = declare_outputs(members, is_shared=definition.combine is None)
+    outputs, output_layouts = declare_outputs(members, is_shared=definition.has_rule)
 
     ensemble = _build_layout(plain, record, arguments, members, output_layouts, packs_rows)
     plain_results = [result for run in runs for result in run.results]

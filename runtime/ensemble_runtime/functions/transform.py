@@ -1,4 +1,4 @@
-"""The transform Functions: the user's preprocessing functions before the members, and the combine function after."""
+"""The transform Functions: the user's preprocessing functions before the members, and the last function after."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import logging
 import threading
 import zipfile
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import product, starmap
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output, is_member_output
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import read_archive
@@ -21,7 +23,7 @@ from ensemble_runtime.functions.records import Items, select_arguments
 from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result, split_result
 from ensemble_runtime.functions.results import read_results
 from ensemble_runtime.functions.selection import ColumnCopy
-from ensemble_runtime.functions.structures import flatten_arguments, pad_rows, serialize, to_array
+from ensemble_runtime.functions.structures import flatten_arguments, pad_rows, rebuild, serialize, to_array
 from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
 from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.transforms.base import (
@@ -53,7 +55,7 @@ class _RejectedByFunctionError(InvalidItemError):
 
 def load_functions(options: FunctionsOptions, context: TransformContext) -> Transform[FunctionsOptions]:
     """Return the transform for a saved ensemble."""
-    return _BatchedFunctions(options, context) if options.batched else _ItemFunctions(options, context)
+    return _BatchedFunctions(options, context) if options.batched else ItemFunctions(options, context)
 
 
 class _Functions(Transform[FunctionsOptions]):
@@ -65,7 +67,10 @@ class _Functions(Transform[FunctionsOptions]):
             layout, objects = read_archive(zipfile.Path(archive), threads=1)
         self.layout = EnsembleLayout.model_validate_json(layout)
         self._preprocess = objects["preprocess"]
-        self._combine = objects["combine"]
+        if options.last_function not in objects:
+            raise ValueError("the option `postprocess` does not match the saved functions; restore it, or save again")
+        self._last_function = objects[options.last_function]
+        self._subject = f"function '{options.last_function}'"
         self._copies = [ColumnCopy.find(self.layout.record, function) for function in self.layout.functions]
         self._row_specs = {spec.name: spec for spec in context.parts.inputs}
         self._classes = objects.get(CLASSES_KEY, ())
@@ -85,6 +90,14 @@ class _Functions(Transform[FunctionsOptions]):
         unpadded = [spec.name for spec in self.context.items.inputs if spec.is_unpadded]
         return item | {name: item[name].astype(object) for name in unpadded}
 
+    def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
+        """A member's result is that of `postprocess` for all its own outputs."""
+        selected = super().select_part_outputs(wanted)
+        if not self.options.postprocess:
+            return selected
+        members = {name.partition("@")[2] for name in filter(is_member_output, wanted)}
+        return selected.union(starmap(format_member_output, product(selected, members)))
+
     def make_rows(self, items: Items) -> dict[str, Array]:
         """Run each preprocessing function once, and return the inputs of all members, each with its own rows."""
         rows: dict[str, Array] = {}
@@ -102,6 +115,8 @@ class _Functions(Transform[FunctionsOptions]):
             rows = {name: values[np.newaxis] for name, values in rows.items()}
         for member in self.layout.members:
             self._check_row_count(member, rows, items.count)
+        if self.options.postprocess and len(set(map(len, rows.values()))) > 1:
+            raise TransformError("the members get different numbers of rows, which a rule cannot combine")
         for name, values in rows.items():
             _check_shape("the preprocessing", values.shape[1:], self._row_specs[name])
         return rows
@@ -112,7 +127,7 @@ class _Functions(Transform[FunctionsOptions]):
         needs_single_rows = member.runs_alone or self.layout.takes_frames
         # A network returns no rows for no rows, so it computes a row of padding. Other models may do anything.
         is_network = member.call.is_torch or member.call.library == "keras"
-        accepts_no_rows = is_network and self._combine is not None and not needs_single_rows
+        accepts_no_rows = is_network and self._last_function is not None and not needs_single_rows
         if counts == {0} and not accepts_no_rows:
             raise InvalidItemError(f"the preprocessing returned no rows for this item; {_SAVE_AGAIN}")
         if len(counts) > 1 or (needs_single_rows and counts != {records}):
@@ -120,32 +135,51 @@ class _Functions(Transform[FunctionsOptions]):
             raise TransformError(f"member '{member.name}' gets {listed} rows, unlike for the sample; {_SAVE_AGAIN}")
 
     def make_results(self, items: Items, outputs: Tensors) -> dict[str, Array]:
-        """Run the combine function on the outputs of the items' rows. The results have a batch axis."""
+        """Run the last function on the outputs of the items' rows. The results have a batch axis."""
+        if not self.options.postprocess:
+            return self._call_last_function(self._decode_members(outputs), items)
+        results = self._call_last_function(self._decode_combined(outputs), items)
+        for member, own_outputs in _group_by_member(outputs).items():  # only if the request asks for them
+            for name, values in self._call_last_function(self._decode_combined(own_outputs), items).items():
+                results[format_member_output(name, member)] = values
+        return results
+
+    def _call_last_function(self, value: Any, items: Items) -> dict[str, Array]:
+        result = self._call(self.options.last_function, self._last_function, value, self._make_argument(items))
+        return self._encode_result(result, items)
+
+    def _decode_combined(self, outputs: Tensors) -> Any:
+        """Return a copy of the rule's output, in the structure of the first member's."""
+        member = self.layout.members[0]
+        tensors = take_row(outputs, 0) if member.wraps_output else outputs
+        return rebuild(member.output.structure, [to_array(tensors[name]).copy() for name in member.output.tensors])
+
+    def _decode_members(self, outputs: Tensors) -> dict[str, Any]:
         by_member = {}
         for member in self.layout.members:
             tensors = {name: outputs[format_member_output(name, member.member)] for name in member.output.tensors}
             by_member[member.name] = decode_value(
                 member.output.allow_classes(self._classes), take_row(tensors, 0) if member.wraps_output else tensors
             )
-        return self._encode_result(self._call("combine", self._combine, by_member, self._make_argument(items)), items)
+        return by_member
 
     def _encode_result(self, result: Any, items: Items) -> dict[str, Array]:
         specs = self.context.items.outputs
         named = {specs[0].name: result} if is_whole_result(specs) else name_results(result)
         if len(named) > len(specs) and not self._has_dropped_results:
             self._has_dropped_results = True
-            logger.warning("function 'combine' returned keys that are not outputs, and are dropped; %s", _SAVE_AGAIN)
+            logger.warning("%s returned keys that are not outputs, and are dropped; %s", self._subject, _SAVE_AGAIN)
         results = {}
         for spec in specs:
             if spec.name not in named:
-                raise TransformError(f"function 'combine' returned no '{spec.name}', unlike for the sample")
+                raise TransformError(f"{self._subject} returned no '{spec.name}', unlike for the sample")
             value = named[spec.name]
             if spec.is_json:
                 by_record = split_result(value, items.count, spec.name) if self.layout.takes_frames else [value]
                 results[spec.name] = encode_json_results(by_record)
                 continue
             results[spec.name] = _convert_result(
-                list(value) if _has_arrays_as_cells(value) else value, spec, self.layout
+                self._subject, list(value) if _has_arrays_as_cells(value) else value, spec, self.layout
             )
         return results
 
@@ -168,6 +202,14 @@ class _Functions(Transform[FunctionsOptions]):
             raise TransformError(message) from error
 
 
+def _group_by_member(outputs: Tensors) -> dict[str, dict[str, Array]]:
+    by_member: dict[str, dict[str, Array]] = {}
+    for name in filter(is_member_output, outputs):
+        output, _, member = name.partition("@")
+        by_member.setdefault(member, {})[output] = outputs[name]
+    return by_member
+
+
 def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:
     try:
         structure, leaves = flatten_arguments(arguments, keeps_methods=layout.arguments.is_serialized)
@@ -184,16 +226,16 @@ def _has_arrays_as_cells(value: Any) -> bool:
     return hasattr(value, "iloc") and value.dtype == object
 
 
-def _convert_result(value: Any, spec: ItemSpec, layout: EnsembleLayout) -> Array:
+def _convert_result(subject: str, value: Any, spec: ItemSpec, layout: EnsembleLayout) -> Array:
     values = to_array(value) if layout.takes_frames else to_array(value)[np.newaxis]
     if not values.size and not spec.fixed:  # an empty list has neither the dtype nor the other axes
         dtype = object if spec.text else spec.numpy
         has_all_axes = values.ndim == 1 + len(spec.shape)
         return np.zeros(values.shape if has_all_axes else (1, *(max(size, 0) for size in spec.shape)), dtype)
-    _check_shape("function 'combine'", values.shape[1:], spec)
+    _check_shape(subject, values.shape[1:], spec)
     allowed_kinds = "O" if spec.text else "biuf" if spec.datatype.fractions else "biu"
     if values.dtype.kind not in allowed_kinds:
-        message = f"function 'combine' returned '{spec.name}' as {values.dtype}, which {spec.datatype} cannot hold"
+        message = f"{subject} returned '{spec.name}' as {values.dtype}, which {spec.datatype} cannot hold"
         raise TransformError(f"{message}; {_SAVE_AGAIN}")
     return values
 
@@ -215,7 +257,7 @@ class _BatchedFunctions(_Functions, BatchTransform[FunctionsOptions]):
         return self._map_groups(inputs, {}, lambda items, _: self.make_rows(items))
 
     def merge(self, inputs: Tensors, outputs: Tensors) -> Tensors:
-        if self._combine is None:
+        if self._last_function is None:
             return outputs
         latest = self._latest
         if latest is not None and latest.has_tensors(inputs):
@@ -241,7 +283,7 @@ class _BatchedFunctions(_Functions, BatchTransform[FunctionsOptions]):
         return concatenate(results, groups)
 
 
-class _ItemFunctions(_Functions):
+class ItemFunctions(_Functions):
     """Runs the functions once for each record."""
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
@@ -251,13 +293,18 @@ class _ItemFunctions(_Functions):
         except BaseException:
             items.close()
             raise
-        if self._combine is not None:
+        if self._last_function is not None:
             return _RowsOfItem(self, items, rows)
         items.close()
         count = max(map(len, rows.values()))
         if count > 1:
             raise TransformError(f"the preprocessing returned {count} rows, which needs a combine function")
         return OnePart(take_row(rows, 0))
+
+    def merge_rows(self, record: Tensors, outputs: Tensors) -> Tensors:
+        """Return the results for a batch of one record and the outputs of its rows, without preprocessing it."""
+        with closing(Items(self.layout.record, record)) as items:
+            return self.make_results(items, outputs)
 
 
 class _RowsOfItem(Split):
@@ -280,14 +327,18 @@ class _RowsOfItem(Split):
         self._outputs[index] = outputs
 
     def finish(self) -> Tensors:
+        with closing(self._items):
+            return take_row(self._functions.make_results(self._items, self._stack_outputs()), 0)
+
+    def _stack_outputs(self) -> Tensors:
         by_row = [self._outputs[row] for row in range(self.count)]
+        if self._functions.options.postprocess:
+            names = set(by_row[0]).intersection(*by_row)  # with a quorum, a member may miss some rows
+            return {name: np.stack([row[name] for row in by_row]) for name in names}
         outputs = {}
         for member in self._functions.layout.members:
             count = self._counts[member.arguments.tensors[0]]
             for tensor in member.output.tensors:
                 name = format_member_output(tensor, member.member)
                 outputs[name] = np.stack([row[name] for row in by_row])[:count]
-        try:
-            return take_row(self._functions.make_results(self._items, outputs), 0)
-        finally:
-            self._items.close()
+        return outputs

@@ -167,8 +167,17 @@ class Chain:
             bypassing = _select_member_outputs(outputs) if depth and self.keeps_outputs[depth] else {}
             with convert_errors(name):
                 results = transform.merge(steps[depth], outputs) if steps else transform.postprocess(outputs)
-            outputs = {**conform_tensors(name, results, transform.context.items.outputs, rows), **bypassing}
+            outputs = {**conform_tensors(name, results, self._list_batch_specs(depth, results), rows), **bypassing}
         return outputs
+
+    def _list_batch_specs(self, depth: int, results: Tensors) -> list[ItemSpec]:
+        """Return the outputs of a batched transform, with those that it has computed for single members."""
+        transform = self.transforms[depth]
+        specs = {spec.name: spec for spec in transform.context.items.outputs}
+        if not self.keeps_outputs[depth] and transform.options.returns_members(transform.context.parts):
+            for name in filter(is_member_output, results):
+                specs[name] = specs[name.partition("@")[0]].model_copy(update={"name": name})
+        return list(specs.values())
 
 
 class ItemRun:

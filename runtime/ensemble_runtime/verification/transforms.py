@@ -42,8 +42,9 @@ class TransformCheck:
     def __init__(self, chain: Chain, clock: ClockUse) -> None:
         self._chain = chain
         self._clock = clock
-        is_saved = isinstance(chain.transforms[0].options, FunctionsOptions)
-        self._last_step = "function 'combine'" if is_saved else "the postprocessing"
+        options = chain.transforms[0].options
+        is_saved = isinstance(options, FunctionsOptions)
+        self._last_step = f"function '{options.last_function}'" if is_saved else "the postprocessing"
         self._rows = [PairedValues(spec.name) for spec in chain.row_signature.inputs]
         self._results: dict[str, PairedValues] = {}
         self._json_names = {spec.name for spec in chain.signature.outputs if spec.is_json}

@@ -257,7 +257,8 @@ def test_save_tutorial(empty_terminal: Terminal) -> None:
     (request,) = (command for command in tutorial_commands(SAVE_TUTORIAL) if command.program == "curl")
     records = json.loads(request.words[-1])["instances"]
     cells.append(f"frame = type(patients)({records!r}, dtype=float)")
-    cells.append("print(*blend({name: m.predict(f(frame)) for name, (m, f) in members.items()}, frame)['estimate'])")
+    cells.append("mean = 0.4 * trees.predict(engineer(frame)) + 0.6 * linear.predict(engineer(frame))")
+    cells.append("print(*assess(mean, frame)['estimate'])")
     (empty_terminal.folder / "notebook.py").write_text("\n".join(cells))
     expected = float(empty_terminal.run("python notebook.py"))
 

@@ -175,7 +175,10 @@ def test_suggested_request_works_and_the_log_can_be_evaluated(results, tmp_path)
 def test_evaluate_scores_a_single_probability_as_binary(blended, results):
     result = invoke("evaluate", blended, "--data", "new.csv", "--labels", "answer", "-o", "json")
     report = json.loads(result.stdout)
-    assert (report["kind"], report["members"]) == ("Binary", [])
+    assert report["kind"] == "Binary"
+    assert [member["name"] for member in report["members"]] == ["linear", "boosted"]
+    linear = LogisticRegression().fit(encode(TRAINING), TRAINING_LABELS).predict_proba(encode(CUSTOMERS))[:, 1]
+    assert report["members"][0]["metrics"]["auc"] == pytest.approx(roc_auc_score(HAS_LEFT, linear), abs=1e-4)
     assert report["ensemble"]["metrics"]["auc"] == pytest.approx(roc_auc_score(HAS_LEFT, results.risk), abs=1e-4)
     assert "scored as Binary" in result.stderr
 
@@ -188,6 +191,7 @@ def test_evaluate_scores_texts_classes_and_numbers(blended, results, target, lab
     rmse = np.sqrt(np.mean((results.cost - 90 * HAS_LEFT) ** 2))
     expected = rmse if target == "cost" else np.mean(results.flag == HAS_LEFT)
     assert report["ensemble"]["score"] == pytest.approx(expected, rel=1e-4)
+    assert report["members"] == []  # their probabilities do not fit these labels
 
 
 def test_verify_compares_each_member_on_its_own_inputs(blended, results):
@@ -286,6 +290,7 @@ def test_photos_are_served_evaluated_and_benchmarked(photos):
     np.testing.assert_allclose(response.json()["outputs"][0]["data"], photos[7], atol=1e-5)
     report = read_report("evaluate", manifest, "--data", "photos.csv", "--labels", "label")
     assert report["ensemble"]["score"] == pytest.approx(np.mean(photos.argmax(axis=1) == np.arange(100) % 3))
+    assert len(report["members"]) == 2
 
 
 @pytest.mark.slow

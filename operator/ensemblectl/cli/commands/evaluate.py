@@ -12,6 +12,7 @@ from ensemblectl.evaluate.rendering import render_evaluation, render_evaluation_
 from ensemblectl.evaluate.worst_files import make_thumbnails
 from ensemblectl.integration_registry import find_hook
 from ensemblectl.manifest_file import read_manifest
+from ensemblectl.verify.reweighting import reweight_samples
 
 
 def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, output: OutputFormat) -> None:
@@ -37,4 +38,7 @@ def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, out
         thumbnails = make_thumbnails(evaluation.report, evaluation.predictions.held_out.files)
         save_html(html, render_evaluation_html(evaluation.name, evaluation.report, thumbnails))
     if options.write:
-        write_evaluation(file, evaluation, options)
+        try:
+            write_evaluation(file, evaluation, options)
+        finally:  # the weights stay if no cascade can be written
+            reweight_samples(file, manifest.ensemble.spec)

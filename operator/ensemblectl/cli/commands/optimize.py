@@ -11,6 +11,7 @@ from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note
 from ensemblectl.optimize.rendering import render_optimization, render_optimization_html
 from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
+from ensemblectl.verify.reweighting import reweight_samples
 from ensemblectl.verify.rows import RowSource
 from ensemblectl.verify.run import update_samples
 from ensemblectl.verify.saved import read_current_results
@@ -33,7 +34,7 @@ def show_optimization(
         save_html(html, render_optimization_html(optimization.ensemble.metadata.name, report))
     if write:
         optimization.write(file)
-        if options.search is not None:
+        if options.search is not None and not reweight_samples(file, optimization.ensemble.spec):
             _update_samples(file, optimization.ensemble.spec.verification, options)
     elif output is OutputFormat.TABLE and report["speedup"] > 1:
         note(f"add --write to save this configuration in {file}")

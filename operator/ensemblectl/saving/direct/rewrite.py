@@ -44,4 +44,4 @@ def drop_transform(
 def _runs_user_code(signature: Signature, members: Sequence[StoredMember]) -> bool:
     has_functions = any(function.selection is None for function in signature.layout.functions)
     has_python_members = any(format_info(member.source["format"]).runs_code for member in members)
-    return has_functions or has_python_members
+    return has_functions or has_python_members or signature.results is not None

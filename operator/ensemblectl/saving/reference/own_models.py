@@ -212,7 +212,7 @@ def measure_drift(
 
 
 def _compute_results(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, run: Run) -> Sequence[Tensors]:
-    if rule is None:
+    if rule is None or plain.definition.has_postprocess:
         return plain.combine(run.sample, run.outputs)
     combined = rule.compute_results(signature.members, run.outputs)
     return [take_row(combined, row) for row in range(count_rows(combined))]

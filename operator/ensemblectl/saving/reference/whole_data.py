@@ -176,7 +176,7 @@ class _WholeData:
 
     def check_combine(self) -> None:
         """Check the combine function. A network may need hours for all rows, so the sample lends them its outputs."""
-        subject = "function 'combine'"
+        subject = f"function '{self._plain.definition.last_function}'"
         runs = [run for run in self._runs if _list_row_shapes(run) == _list_row_shapes(self._runs[0])]
         if not all(_has_rows(flat, len(run.sample.records)) for run in runs for flat in run.outputs.values()):
             return  # `derive_signature` rejects such a member

@@ -161,7 +161,7 @@ def _can_gain_from_tensors(
 
 
 def _describe_unbatched(definition: Definition, model: Model, runs: Sequence[Run]) -> Batching:
-    if definition.combine is not None:
+    if not definition.has_rule:
         return replace(_UNBATCHED, serializes_output=True)
     row_counts = {values.shape[:1] for run in runs for values in run.outputs[model.name].leaves}
     has_batch_axis = row_counts == {(1,)}

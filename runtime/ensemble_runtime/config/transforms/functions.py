@@ -23,14 +23,17 @@ class FunctionsOptions(TransformOptions):
 
     inputs: tuple[ItemSpec, ...] = Field(min_length=1, max_length=64, description="The inputs of a record.")
     outputs: tuple[ItemSpec, ...] | None = Field(
-        None, min_length=1, max_length=64, description="The results of the combine function, if there is one."
+        None, min_length=1, max_length=64, description="The results of `combine` or `postprocess`, if there is one."
     )
     batched: bool = Field(False, description="The functions run once for the records of many requests.")
+    postprocess: bool = Field(False, description="The last function gets the rule's output, and not each member's.")
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
         if self.batched and any(spec.media_types for spec in self.inputs):
             raise ValueError("files differ in size and cannot be batched; remove `batched`")
+        if self.postprocess and self.outputs is None:
+            raise ValueError("`postprocess` needs `outputs`; save the ensemble again")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)
 
     @property
@@ -41,7 +44,16 @@ class FunctionsOptions(TransformOptions):
     @property
     def reads_members(self) -> bool:
         """See `TransformOptions.reads_members`."""
-        return self.outputs is not None
+        return self.outputs is not None and not self.postprocess
+
+    @property
+    def last_function(self) -> str:
+        """The name of the function that returns the results."""
+        return "postprocess" if self.postprocess else "combine"
+
+    def returns_members(self, parts: ItemSignature) -> bool:
+        """See `TransformOptions.returns_members`."""
+        return not self.reads_members
 
     def keeps_outputs(self, parts: ItemSignature) -> bool:
         """See `TransformOptions.keeps_outputs`."""

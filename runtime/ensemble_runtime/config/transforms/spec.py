@@ -164,6 +164,12 @@ def keeps_outputs(ensemble: Transformable) -> bool:
     return all(transform.parse_options().keeps_outputs(parts) for transform, parts in steps)
 
 
+def has_postprocess(ensemble: Transformable) -> bool:
+    """Return whether the results are those of a saved function that follows the rule."""
+    options = ensemble.transforms[0].parse_options() if ensemble.transforms else None
+    return isinstance(options, FunctionsOptions) and options.postprocess
+
+
 def can_return_members(ensemble: Transformable) -> bool:
     """Return whether requests can ask for the members' own results and their disagreement."""
     steps = zip(ensemble.transforms or (), derive_signatures(ensemble)[1:], strict=True)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import numpy as np
+
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import format_member_output
@@ -12,7 +14,7 @@ from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import TaskResult
 from ensemble_runtime.dispatch.stage.tasks import Chunk, Task
 from ensemble_runtime.shm.transform_channel import Merge, Start
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.transforms.base import Array, Tensors
 
 _MAX_INLINE_BYTES = 2**22
 """Copying this much takes a few milliseconds."""
@@ -55,20 +57,37 @@ def describe_outputs(chunk: Chunk) -> Merge:
     return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member, member_shapes)
 
 
-def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool) -> Start:
+def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool, compares_rows: bool) -> Start:
     """Return the command that begins a task. Unless the gateway reads them itself, it names the members' outputs."""
     job = task.job
     options = job.options
     start = Start(task.number, task.inputs, job.wanted, max_rows, options.request_id, is_merged=bool(job.requests))
-    if keeps_outputs or not (options.individually or options.disagreement):
+    compares_results = options.disagreement and not compares_rows
+    if keeps_outputs or not (options.individually or compares_results):
         return start
     config = job.pipeline.config
     weights = {member.name: member.weight for member in config.members if not member.shadow}
     names = set(job.wanted) if options.individually else set()
-    if options.disagreement:
+    if compares_results:
         names.add(config.outputs[compared_output(config.outputs) or 0].name)
     wanted = job.wanted | {format_member_output(name, member) for name in names for member in weights}
-    return start._replace(wanted=wanted, weights=weights if options.disagreement else None)
+    return start._replace(wanted=wanted, weights=weights if compares_results else None)
+
+
+def copy_disagreement(chunk: Chunk) -> dict[str, Array]:
+    """Return the signals of each row of a predicted chunk."""
+    return {name: values.copy() for name, values in chunk.lease.disagreement().items()}
+
+
+def read_result(task: Task, tensors: Tensors, *, is_batched: bool) -> TaskResult:
+    """Return a worker's result, with the mean of any `row_signals` over the rows of each item."""
+    result = TaskResult.from_worker(tensors)
+    if not task.row_signals:
+        return result
+    for name in task.row_signals[0]:
+        by_row = np.concatenate([signals[name] for signals in task.row_signals])
+        result.disagreement[name] = by_row if is_batched else by_row.mean(keepdims=True)
+    return result
 
 
 def has_large_result(chunk: Chunk) -> bool:
@@ -101,7 +120,7 @@ def copy_result(chunk: Chunk, outcome: Outcome, *, is_batched: bool) -> TaskResu
             outputs = {spec.name: copy(lease.member_output(member.name, i)) for i, spec in enumerate(config.outputs)}
             result.member_outputs[member.name] = outputs
     if job.options.disagreement:
-        result.disagreement = {name: values.copy() for name, values in lease.disagreement().items()}
+        result.disagreement = copy_disagreement(chunk)
     return result
 
 

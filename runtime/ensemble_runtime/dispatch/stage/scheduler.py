@@ -14,17 +14,25 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from ensemble_runtime.config.transforms.spec import collects_requests, get_memory_budget, is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import (
+    collects_requests,
+    get_memory_budget,
+    has_postprocess,
+    is_batched,
+    keeps_outputs,
+)
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
 from ensemble_runtime.dispatch.stage.chunks import (
+    copy_disagreement,
     copy_result,
     derive_row_options,
     describe_outputs,
     describe_start,
     has_large_result,
+    read_result,
     record_unknown_categories,
 )
 from ensemble_runtime.dispatch.stage.collection import JobCollector
@@ -77,6 +85,8 @@ class StageScheduler:
         self._max_result_bytes = max_result_bytes
         self._is_batched = is_batched(config.transforms or ())
         self._keeps_outputs = keeps_outputs(config)
+        self._compares_rows = has_postprocess(config)
+        """Whether disagreement is measured on the members' rows, because the results may be anything."""
         self._window = RowWindow(config, max_rows)
         self.slice_rows = min(max(LARGE_REQUEST_ROWS, self._window.chunk_rows), max_rows)
         """The rows of a table that are in a batched transform or in the members at a time."""
@@ -225,7 +235,11 @@ class StageScheduler:
         if self._admission is not None and task.memory_bytes is None:
             worker.send(Estimate(task.number, task.inputs, job.wanted))
         else:
-            worker.send(describe_start(task, self._max_offer_rows, keeps_outputs=self._keeps_outputs))
+            task.row_signals.clear()  # a retry predicts every row again
+            start = describe_start(
+                task, self._max_offer_rows, keeps_outputs=self._keeps_outputs, compares_rows=self._compares_rows
+            )
+            worker.send(start)
 
     def _finish_task(self, task: Task, result: TaskResult) -> None:
         job = task.job
@@ -404,6 +418,8 @@ class StageScheduler:
         for earliest in task.chunks:
             if earliest.state is ChunkState.PREDICTED:
                 earliest.state = ChunkState.MERGING
+                if self._compares_rows and task.job.options.disagreement:
+                    task.row_signals.append(copy_disagreement(earliest))
                 self._worker_of[task].send(describe_outputs(earliest))
             elif earliest.state is not ChunkState.MERGING:
                 break
@@ -463,7 +479,7 @@ class StageScheduler:
                 self._release_chunk(task.chunks[0])
                 self._set_progress(task, reply.progress)
             case Finished() if reply.result is not None:
-                self._finish_task(task, TaskResult.from_worker(reply.result))
+                self._finish_task(task, read_result(task, reply.result, is_batched=self._is_batched))
             case Failed():
                 verdict = _VERDICTS.get(type(reply.error), Verdict.TRANSFORM_FAILED)
                 self._fail_task(task, verdict, str(reply.error), reply.item)

@@ -94,6 +94,8 @@ class Task:
     progress: float = 0.0
     chunks: deque[Chunk] = field(default_factory=deque)
     """Oldest first."""
+    row_signals: list[Tensors] = field(default_factory=list)
+    """With `postprocess`: the members' disagreement on each predicted chunk, if the request asks for it."""
     drop_timer: asyncio.TimerHandle | None = None
     """Runs from its abandonment until its worker confirms that."""
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.shm.transform_channel import (
     Command,
     Drop,
@@ -93,7 +94,8 @@ class BatchRunner:
             self._steps[start.task] = [slice_rows(step, first, count) for step in steps]
             if start.is_merged:
                 self._merged_tasks.add(start.task)
-            offers.append(Offer(start.task, count, _list_shapes(steps[-1]), needs_members=self._chain.reads_members))
+            needs_members = self._chain.reads_members or any(map(is_member_output, start.wanted))
+            offers.append(Offer(start.task, count, _list_shapes(steps[-1]), needs_members=needs_members))
             first += count
         return offers
 

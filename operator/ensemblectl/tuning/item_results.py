@@ -1,4 +1,4 @@
-"""Computes the results of whole items from the members' stored outputs, for the rule Transform."""
+"""Computes the results of whole items from the stored outputs of their rows."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest
-from ensemble_runtime.config.transforms.base import format_member_output
+from ensemble_runtime.config import Rule
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.metrics import Array
+from ensemble_runtime.functions.member import select_rows
+from ensemble_runtime.functions.transform import ItemFunctions
 from ensemble_runtime.transforms.base import Tensors, slice_rows, take_row
 from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.transforms.checks import conform_tensors
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.transforms.sampling import read_items
 
@@ -27,8 +32,12 @@ class ItemCombiner:
         self._row_items = row_items
         self._chain = load_chain(request, fetch_transform_files(request, cache))
         self._batch_starts = np.cumsum([0, *map(_count_items, request.batches)])
+        self._row_counts = np.bincount(row_items)
+        self._skips_preprocessing = has_postprocess(request) and len(request.transforms) == 1
         self.outputs = tuple(spec for spec in self._chain.signature.outputs if not spec.on_request)
         """The specs of the results."""
+        if has_postprocess(request):
+            self.outputs = tuple(map(_declare_decision, self.outputs))
 
     def list_rows(self, items: Array) -> Array:
         """Return all rows of some items, in ascending order."""
@@ -44,6 +53,14 @@ class ItemCombiner:
         for member, outputs in zip(self._request.members, members, strict=True):
             for spec, values in zip(self._request.outputs, outputs, strict=True):
                 stored[format_member_output(spec.name, member.name)] = values
+        return self._replay(items, stored)
+
+    def postprocess(self, items: Array, combined: Outputs) -> Outputs:
+        """Like `combine`, given the rule's outputs."""
+        specs = self._request.outputs
+        return self._replay(items, {spec.name: values for spec, values in zip(specs, combined, strict=True)})
+
+    def _replay(self, items: Array, stored: Tensors) -> Outputs:
         results = list(self._compute_results(np.sort(items), _Replay(stored)))
         positions = np.argsort(np.argsort(items))
         return [_join_results(spec.name, results)[positions] for spec in self.outputs]
@@ -54,6 +71,10 @@ class ItemCombiner:
         for batch in np.unique(batches):
             inputs = read_items(self._request.batches[batch], chain.signature.inputs)
             chosen = items[batches == batch] - self._batch_starts[batch]
+            if self._skips_preprocessing:
+                row_counts = self._row_counts[items[batches == batch]]
+                yield from self._merge_rows(select_rows(inputs, chosen), row_counts, replay)
+                continue
             if chain.is_batched:
                 steps = chain.list_step_inputs({name: values[chosen] for name, values in inputs.items()})
                 yield chain.postprocess(replay.predict(steps[-1]), steps)
@@ -61,6 +82,16 @@ class ItemCombiner:
             for item in chosen:
                 result = chain.run(take_row(inputs, item), replay.predict)
                 yield {name: values[np.newaxis] for name, values in result.items()}
+
+    def _merge_rows(self, inputs: Tensors, row_counts: Array, replay: _Replay) -> Iterator[Tensors]:
+        """Call only `postprocess`, because a search would otherwise decode each photo hundreds of times."""
+        transform = self._chain.transforms[0]
+        if not isinstance(transform, ItemFunctions):
+            yield self._chain.postprocess(replay.take_rows(len(row_counts)), [inputs])
+            return
+        for item, count in enumerate(row_counts):
+            results = transform.merge_rows(slice_rows(inputs, item, 1), replay.take_rows(count))
+            yield conform_tensors("Functions", results, self._chain.signature.outputs, 1)
 
 
 class _Replay:
@@ -71,12 +102,21 @@ class _Replay:
         self._position = 0
 
     def predict(self, inputs: Tensors, member: str | None = None) -> Tensors:
-        start = self._position
-        self._position += count_rows(inputs)
-        if member is not None or self._position > count_rows(self._outputs):
+        count = count_rows(inputs)
+        if member is not None or self._position + count > count_rows(self._outputs):
             raise DataError("cannot optimize a transform whose rows depend on the outputs; set `precision` by hand")
+        return self.take_rows(count)
+
+    def take_rows(self, count: int) -> Tensors:
+        start = self._position
+        self._position += count
         # A function may change its arguments in place.
-        return {name: values.copy() for name, values in slice_rows(self._outputs, start, self._position).items()}
+        return {name: values.copy() for name, values in slice_rows(self._outputs, start, count).items()}
+
+
+def _declare_decision(spec: ItemSpec) -> ItemSpec:
+    """Have integers compared as classes. Within a tolerance, class 500 would agree with class 501."""
+    return spec.model_copy(update={"rule": Rule.HARD_VOTE}) if spec.labels and spec.kind is None else spec
 
 
 def _count_items(batch: ItemBatch) -> int:
