@@ -27,7 +27,7 @@ from ensemble_runtime.functions.settings import read_settings
 from ensemble_runtime.versions.pins import CLOUDPICKLE
 from ensemblectl.saving.capture.canonical import CanonicalPickler
 from ensemblectl.saving.capture.findings import get_captures
-from ensemblectl.saving.capture.reducers import reduce_by_reference, reduce_transformer
+from ensemblectl.saving.capture.reducers import reduce_by_reference, reduce_compiled_model, reduce_transformer
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.user_code import (
@@ -90,7 +90,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
         findings.packages.add(module)
-        for reduce in (reduce_by_reference, reduce_transformer):
+        for reduce in (reduce_by_reference, reduce_compiled_model, reduce_transformer):
             if (reduced := reduce(obj)) is not NotImplemented:
                 return reduced
         reduced = super().reducer_override(obj)

@@ -7,7 +7,10 @@ import pickle
 import sys
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import IO, Any
+
+from ensemble_runtime.devices.captured_models import load_script_module
 
 
 @dataclass(frozen=True)
@@ -44,7 +47,10 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("torch.storage", "_load_from_bytes"):  # it has no `map_location`
             return self._load_storage
-        return super().find_class(module, name)
+        target = super().find_class(module, name)
+        if target is load_script_module:
+            return partial(target, device=self._placement.device, widens_halves=self._placement.widens_halves)
+        return target
 
     def _load_storage(self, content: bytes) -> Any:
         from ensemble_runtime.devices.torch_placement import load_storage

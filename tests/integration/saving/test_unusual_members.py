@@ -1,14 +1,19 @@
-"""Members that compute gradients, get no rows for some records, or are estimators of other libraries."""
+"""Members that compute gradients, get no rows for some records, or come from other libraries."""
 
 from __future__ import annotations
 
+import zipfile
+
 import numpy as np
+import onnx
+import onnxruntime
 import pandas as pd
 import torch
 from sklearn.base import BaseEstimator
 from torch import nn
 
 import ensemblectl
+from ensemble_runtime.functions.archive import read_archive
 from support.saving import assert_serves
 
 
@@ -58,3 +63,21 @@ def test_estimators_that_the_format_sklearn_does_not_hold_become_python_members(
     report = ensemblectl.save(tmp_path, members, data=pd.DataFrame({"x": [2.5, 4.5, 7.5]}), verify=False)
 
     assert report.formats == {"plain": "Python", "network": "Python"}
+
+
+def test_callable_captures_torchscript_and_a_session_of_onnx_runtime(tmp_path):
+    graph = "net (float[n,3] x) => (float[n,3] y) { y = Neg(x) }"
+    onnx.save(onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["": 17]> {graph}'), tmp_path / "net.onnx")
+    session = onnxruntime.InferenceSession(tmp_path / "net.onnx")
+    scripted = torch.jit.script(nn.Linear(3, 2))
+
+    def run_both(rows):
+        (negated,) = session.run(None, {"x": rows})
+        return scripted(torch.from_numpy(negated)).detach().numpy()
+
+    ensemblectl.save(tmp_path / "saved", {"m": run_both}, data=[{"x": np.float32([1, 2, 3])}], verify=False)
+    (tmp_path / "net.onnx").unlink()
+
+    _, objects = read_archive(zipfile.Path(tmp_path / "saved/members/m.zip"), threads=1)
+    rows = np.float32([[4, -5, 6]])
+    np.testing.assert_array_equal(objects["model"](rows), run_both(rows))

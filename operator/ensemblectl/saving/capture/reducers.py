@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import pickle
 import sys
@@ -10,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.devices.captured_models import load_onnx_session, load_script_module
 from ensemblectl.saving.user_code import is_user_module
 
 
@@ -35,6 +37,27 @@ def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:
             return holders[name]
     compiled = [name for name in holders if not str(vars(holders[name]).get("__file__")).endswith(".py")]
     return holders.get(min(compiled or holders, default=""))
+
+
+def reduce_compiled_model(obj: Any) -> Any:
+    """Store a TorchScript module or a session of ONNX Runtime in its own format."""
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(obj, torch.jit.ScriptModule):
+        file = io.BytesIO()
+        torch.jit.save(obj, file)
+        return load_script_module, (file.getvalue(),)
+    onnxruntime = sys.modules.get("onnxruntime")
+    if onnxruntime is not None and type(obj) is onnxruntime.InferenceSession:
+        return load_onnx_session, (_read_session_model(obj),)
+    return NotImplemented
+
+
+def _read_session_model(session: Any) -> bytes:
+    if session._model_path is None:
+        return bytes(session._model_bytes)
+    import onnx
+
+    return bytes(onnx.load(session._model_path).SerializeToString())  # unlike the file, this has the external weights
 
 
 def reduce_transformer(obj: Any) -> Any:

@@ -1,0 +1,30 @@
+"""Loads the models that saved code has captured, and that their libraries cannot pickle.
+
+Saved folders refer to these functions by name, so they must stay in this module.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from typing import Any
+
+
+def load_script_module(content: bytes, device: str = "cpu", *, widens_halves: bool = False) -> Any:
+    """Return a TorchScript module; see `Placement` for the other arguments."""
+    import torch
+
+    module = torch.jit.load(io.BytesIO(content), map_location=device)
+    has_halves = any(weight.dtype in (torch.float16, torch.bfloat16) for weight in module.parameters())
+    return module.float() if widens_halves and has_halves else module
+
+
+def load_onnx_session(content: bytes) -> Any:
+    """Return a session of ONNX Runtime on the CPU, with as many threads as the other pools of this process."""
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    threads = os.environ.get("OMP_NUM_THREADS", "")
+    if threads.isdecimal():
+        options.intra_op_num_threads = int(threads)
+    return onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
