@@ -1265,8 +1265,8 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
-                      'batched'].filter(name, dyn(self).options[?name].hasValue()).size()
-                    message: unknown option; Functions has inputs, outputs, batched
+                      'batched', 'postprocess'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Functions has inputs, outputs, batched, postprocess
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1348,7 +1348,7 @@ spec:
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
 
-                        - outputs <array>: The results of the combine function, if there is one.
+                        - outputs <array>: The results of `combine` or `postprocess`, if there is one.
 
                         - outputs[].*: The fields of `spec.inputs`, and the following.
 
@@ -1362,6 +1362,9 @@ spec:
                         output the datatype BYTES and the shape []. One of JSON.
 
                         - batched <boolean>: The functions run once for the records of many requests. Default: false.
+
+                        - postprocess <boolean>: The last function gets the rule''s output, and not each member''s. Default:
+                        false.
 
 
                         Letterbox: Resizes an image without distortion, centers it between borders, and maps boxes and masks
