@@ -296,6 +296,10 @@ def _batch_shape(spec: TensorSpec, rows: int, length: int) -> tuple[int, ...]:
 
 
 def _matches_spec(shape: tuple[int, ...], spec: TensorSpec) -> bool:
-    return len(shape) == len(spec.shape) and all(
-        found <= spec.max_length if dim == -1 else found == dim for found, dim in zip(shape, spec.shape, strict=True)
-    )
+    if len(shape) != len(spec.shape):
+        return False
+    for size, declared in zip(shape, spec.shape, strict=True):
+        fits = size <= spec.max_length if declared == -1 else size == declared
+        if not fits:
+            return False
+    return True

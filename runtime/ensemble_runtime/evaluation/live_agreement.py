@@ -45,7 +45,8 @@ class RowComparator:
     def _add_to_sample(self, expected: Outputs) -> None:
         self._sample.append(expected)
         has_rows = sum(len(batch[0]) for batch in self._sample) >= SCALE_ROWS
-        if has_rows or sum(x.nbytes for batch in self._sample for x in batch) >= SCALE_BYTES:
+        sample_bytes = sum(values.nbytes for batch in self._sample for values in batch)
+        if has_rows or sample_bytes >= SCALE_BYTES:
             # Outputs that vary in shape, or that are too large for many rows, get one scale for all their elements.
             sample = [
                 np.concatenate(batches, axis=0 if has_rows and spec.fixed else None)

@@ -49,11 +49,11 @@ _DIAGNOSES = {
 
 
 class CheckReport(BaseModel):
-    """What `check_main` has found."""
+    """The findings of `check_main`."""
 
     versions: dict[str, str] = {}
     outcome: str | None = None
-    """What the ensemble does in the image. None if the check has failed."""
+    """The behaviour of the ensemble in the image, or None if the check has failed."""
 
 
 def warn_unchecked(cause: str) -> None:

@@ -16,9 +16,9 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import lightgbm, sklearn, xgboost
-from ensemble_runtime.backends.trees.model import Estimator, Forest, Transform, identity, sigmoid, softmax
+from ensemble_runtime.backends.trees.model import MAX_NODES, Estimator, Forest, Transform, identity, sigmoid, softmax
 from ensemble_runtime.engines.trees.compiler import has_numba
-from ensemble_runtime.engines.trees.nodes import LARGE_FOREST_NODES, MAX_NODES
+from ensemble_runtime.engines.trees.nodes import LARGE_FOREST_NODES
 from ensemble_runtime.integrations.autogluon.features import to_frame
 
 Fields = Mapping[str, Any]
