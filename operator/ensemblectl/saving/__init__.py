@@ -5,7 +5,8 @@ never modifies the user's objects.
 
 1. `definition` and `sample` read the arguments.
 2. `plain` runs the ensemble as plain Python, on the sample and on the `probes` that show which sizes may vary. Every
-   call on a synthetic input goes through `prober`, so that it cannot crash or hang `save`.
+   call on a synthetic input goes through `prober`, so that it cannot crash or hang `save`. If the sample fails,
+   `fallbacks` tries other calling conventions.
 3. `reference` compares those runs with the user's own modules and with all of `data`, and `independence` rejects
    functions that would return other results in a server's batches.
 4. `arguments`, `members` and `outputs` derive the tensors from those runs.

@@ -141,7 +141,7 @@ def _describe_columns(place: str, frames: Sequence[Any]) -> list[Column]:
 def _find_free_texts(columns: Sequence[Column], models: Sequence[Model]) -> set[str | int]:
     """Return the columns of strings that some member may read as more than a category."""
     texts = {column.name for column in columns if column.type is ColumnType.TEXT and column.dtype != "category"}
-    if not texts or any(model.kind is not Kind.TABULAR for model in models):
+    if not texts or not all(model.is_bare_estimator for model in models):
         return texts
     free_texts: set[str | int] = set()
     for model in models:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.base import MAX_MEMBERS
+from ensemble_runtime.functions.calls import PREDICT_METHODS
 from ensemble_runtime.functions.layout import Call, Record
 from ensemblectl.saving.errors import SaveError
 
@@ -58,6 +59,13 @@ class Model:
     """The index of its preprocessing function."""
     mode: CpuMode | None = None
     """If its code may name a GPU or 16-bit floats: the mode in which `model` makes its calls."""
+    preprocess: Callable[[Any], Any] | None = None
+    """Its preprocessing function, if that runs in the member; see `fallbacks`."""
+
+    @property
+    def is_bare_estimator(self) -> bool:
+        """Whether the member's arguments go straight to a tabular model."""
+        return self.kind is Kind.TABULAR and self.preprocess is None
 
     @property
     def unwrapped(self) -> Any:
@@ -96,7 +104,7 @@ class Model:
             )
         if _list_libraries(self.model) >= {"xgboost"} and type(self.model).__name__ == "Booster":
             return Call(library="xgboost-booster")
-        method = next((name for name in ("predict_proba", "predict") if hasattr(self.model, name)), None)
+        method = next((name for name in PREDICT_METHODS if hasattr(self.model, name)), None)
         if self.kind is Kind.CALLABLE and callable(self.unwrapped):
             method = None
         function = self.unwrapped if method is None else getattr(self.unwrapped, method)
@@ -114,6 +122,15 @@ class Definition:
     is_batched: bool
     functions_mode: CpuMode | None = None
     has_postprocess: bool = False
+    takes_single_rows: bool = False
+    """Whether functions that are written for batches get DataFrames of one row. `is_batched` is then False."""
+    keeps_types: bool = False
+    """See `Call.keeps_types`."""
+
+    @property
+    def takes_frames(self) -> bool:
+        """Whether the functions take a DataFrame, and not a record."""
+        return self.is_batched or self.takes_single_rows
 
     @property
     def has_rule(self) -> bool:
@@ -229,6 +246,11 @@ def _holds_torch_objects(estimator: Any) -> bool:
     return any("torch" in _list_libraries(value) for value in attributes.values())
 
 
+def is_proxy(model: Any) -> bool:
+    """Return whether a model claims to have every attribute, as LightGBM's CVBooster does."""
+    return hasattr(model, "no_such_attribute")
+
+
 def _identify(name: str, model: Any) -> Kind:
     libraries = _list_libraries(model)
     if libraries.intersection(_KERAS_LIBRARIES):  # on its torch backend, a Keras model is a torch module too
@@ -237,7 +259,7 @@ def _identify(name: str, model: Any) -> Kind:
         return Kind.TORCH
     if libraries & _TABULAR_LIBRARIES and hasattr(model, "predict"):
         # An estimator around a network, as in TabNet or skorch, has no engine, and may name the notebook's GPU.
-        return Kind.CALLABLE if _holds_torch_objects(model) else Kind.TABULAR
+        return Kind.CALLABLE if _holds_torch_objects(model) or is_proxy(model) else Kind.TABULAR
     if not callable(model) and not hasattr(model, "predict"):
         raise SaveError(f"members['{name}']: got a {type(model).__name__}, expected a loaded model or a callable")
     return Kind.CALLABLE
@@ -273,7 +295,7 @@ def _select_keys(name: str, model: Any, record: Record) -> tuple[str | int, ...]
 def _list_feature_names(model: Any) -> list[str]:
     for attribute in ("feature_names_in_", "feature_names_", "feature_names", "feature_name"):
         names = getattr(model, attribute, None)
-        if names is not None:
+        if names is not None and not is_proxy(model):
             return list(map(str, names() if callable(names) else names))
     return []
 

@@ -77,6 +77,8 @@ def _is_same_array(one: Array, other: Array) -> bool:
         return False
     if one.dtype.kind in "biuf" and other.dtype.kind in "biuf":
         return bool(np.allclose(one, other, rtol=_ROUNDING, atol=_measure_noise(one), equal_nan=True))
+    if one.dtype.kind in "Mm" and other.dtype.kind == one.dtype.kind:
+        return bool(np.array_equal(one, other, equal_nan=True))
     return all(map(_is_same_scalar, one.flat, other.flat))
 
 

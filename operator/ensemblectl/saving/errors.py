@@ -9,5 +9,25 @@ class SaveError(EnsembleError, ValueError):
     exit_code = 65
 
 
+class UnsendableError(SaveError):
+    """The result of a preprocessing function cannot travel to a member."""
+
+    def __init__(self, message: str, function: str = "") -> None:
+        super().__init__(message)
+        self.function = function
+
+
+class LastFunctionError(SaveError):
+    """`combine` or `postprocess` has raised an exception."""
+
+
+class TupleResultError(SaveError):
+    """The last function has returned a tuple that is not one result for each record."""
+
+
+class DependenceError(SaveError):
+    """A record's result depends on the other rows or on the index, which no fallback can serve."""
+
+
 class TransformNeededError(Exception):
     """The members cannot read a request's inputs themselves. The message gives the reason; see `direct`."""

@@ -10,7 +10,7 @@ from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.tables.frame_columns import Column
 from ensemble_runtime.tables.frames import get_null, list_categories
 from ensemblectl.saving.equality import are_same_results, is_padded, is_same_output, is_same_run, is_same_value
-from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.errors import DependenceError, SaveError
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import MAX_PROBED_COLUMNS
 from ensemblectl.saving.sample import Sample, can_hold_null
@@ -94,7 +94,7 @@ def _list_dependent_steps(plain: PlainEnsemble, together: Run, row: int, *, runs
 
     outputs = {name: flat.take_rows([row]) for name, flat in together.outputs.items()}
     for model in definition.models:
-        if runs_members or model.function in padded:
+        if runs_members or model.preprocess is not None or model.function in padded:
             own = plain.predict(model, alone[model.function])
             if not is_padded(outputs[model.name], own) and not is_same_output(outputs[model.name], own):
                 return [f"member '{model.name}' on its preprocessed rows"]
@@ -106,7 +106,7 @@ def _list_dependent_steps(plain: PlainEnsemble, together: Run, row: int, *, runs
 
 def describe_dependence(subject: str) -> SaveError:
     """Return the error for a step whose result for one record depends on other records."""
-    return SaveError(
+    return DependenceError(
         f"the result of {subject} depends on the other rows, and a server batches the records of several requests; "
         f"{_CONSTANTS_REMEDY}"
     )

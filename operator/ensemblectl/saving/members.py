@@ -13,7 +13,7 @@ from ensemble_runtime.functions.structures import flatten_arguments
 from ensemble_runtime.functions.values import decode_value
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.chain import count_rows
-from ensemblectl.saving.definition import Kind, Model
+from ensemblectl.saving.definition import Model
 from ensemblectl.saving.equality import is_same_output
 from ensemblectl.saving.plain import Flat, PlainEnsemble
 
@@ -41,7 +41,7 @@ def predict_tensors(plain: PlainEnsemble, model: Model, layout: Value, tensors: 
 
 def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequence[Tensors]) -> Batching:
     """Run some rows alone and together. `rows` has the tensors of each run."""
-    if model.kind is Kind.TABULAR:
+    if model.is_bare_estimator:
         return Batching(has_batch_axis=True, is_rowwise=True)
     first = {name: rows[0][name][:1] for name in layout.tensors}
     alone = plain.prober.attempt(predict_tensors, plain, model, layout, first)

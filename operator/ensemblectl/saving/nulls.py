@@ -41,7 +41,7 @@ def _list_undecided(plain: PlainEnsemble, sample: Sample, columns: Sequence[Colu
     undecided = []
     for column in columns:
         # A DataFrame's other dtypes have only one null, whereas a list of records may hold either.
-        can_hold_both = column.dtype == "object" or (column.null == "None" and not plain.definition.is_batched)
+        can_hold_both = column.dtype == "object" or (column.null == "None" and not plain.definition.takes_frames)
         if (
             can_hold_both
             and column.value_type is None

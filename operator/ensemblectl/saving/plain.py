@@ -20,7 +20,7 @@ from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild
 from ensemble_runtime.functions.values import has_names
 from ensemblectl.saving.definition import Definition, Function, Model
-from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.errors import LastFunctionError, SaveError, TupleResultError, UnsendableError
 from ensemblectl.saving.prober import Prober
 from ensemblectl.saving.records.plain_results import Result
 from ensemblectl.saving.sample import Sample
@@ -47,6 +47,10 @@ class Flat:
     def rows(self) -> int:
         """The number of rows of a model's arguments. Without a batch axis, they are one row."""
         return int(np.shape(self.leaves[0])[0]) if self.has_rows else 1
+
+    def has_count(self, count: int) -> bool:
+        """Return whether each array of an output has so many rows."""
+        return all(values.shape[:1] == (count,) for values in self.leaves)
 
     def take_rows(self, rows: Sequence[int]) -> Flat:
         """Return some rows of each leaf."""
@@ -117,11 +121,11 @@ def _copy_cell(value: Any) -> Any:
 
 
 @contextmanager
-def _running(subject: str) -> Iterator[None]:
+def _running(subject: str, error_class: type[SaveError] = SaveError) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # the user's code may raise anything
-        raise SaveError(f"{subject} fails on `data`: {summarize_error(error)}") from error
+        raise error_class(f"{subject} fails on `data`: {summarize_error(error)}") from error
 
 
 class PlainEnsemble:
@@ -131,6 +135,8 @@ class PlainEnsemble:
         self.definition = definition
         self.calls: dict[str, Call] = {}
         """The calling convention of each member that has run."""
+        self.notes: list[str] = []
+        """One warning for each fallback."""
         self.prober = Prober()
         """Every call on a synthetic input goes through it."""
         self.has_free_outputs = not definition.has_rule and not definition.is_batched
@@ -147,6 +153,7 @@ class PlainEnsemble:
         if self.definition.combine is None and not self.definition.is_batched:
             for model in self.definition.models:
                 _check_single_row(model, arguments[model.function], outputs[model.name])
+        self._check_output_rows(outputs, len(sample.records))
         return Run(sample, arguments, outputs, self.combine(sample, outputs))
 
     def run_timed(self, sample: Sample) -> Run:
@@ -179,7 +186,7 @@ class PlainEnsemble:
                 value = select_arguments(sample.frame, function.selection or ())
             else:
                 value = function.function(self._make_argument(sample))
-        flat = _flatten(subject, value)
+        flat = _flatten(function, value)
         if self.definition.is_batched and not flat.has_rows:
             raise SaveError(
                 f"{subject}: with batched=True, expected arrays or tables with one row for each record; for any other "
@@ -200,19 +207,29 @@ class PlainEnsemble:
 
     def _call_model(self, model: Model, arguments: Flat) -> Flat:
         call = self.calls[model.name]
-        return Flat(*call_model(model.model, call, arguments.copy_value(), keeps_objects=self.has_free_outputs))
+        return Flat(
+            *call_model(model.model, call, _prepare_arguments(model, arguments), keeps_objects=self.has_free_outputs)
+        )
 
     def _make_first_call(self, model: Model, arguments: Flat) -> Flat:
-        """Choose a member's calling convention. A module gets gradients only if it fails without them."""
-        call = model.choose_call(arguments.copy_value())
+        """Choose a member's calling convention, and change that only if the member fails with it."""
+        call = model.choose_call(_prepare_arguments(model, arguments))
+        float_dtype = call.float_dtype if model.preprocess is None else None  # the arguments are then opaque
+        call = call.model_copy(update={"keeps_types": self.definition.keeps_types, "float_dtype": float_dtype})
         self.calls[model.name] = call
         try:
             return self._call_model(model, arguments)
-        except RuntimeError as error:
+        except (RuntimeError, AttributeError) as error:
             lacks_gradients = call.is_torch and "grad" in str(error)
-            if not lacks_gradients:
+            lacks_method = isinstance(error, NotImplementedError) or getattr(error, "name", None) == call.method
+            if lacks_gradients:
+                changes = {"library": "torch-autograd"}
+            elif lacks_method and call.method == "predict_proba":
+                changes = {"method": "predict"}
+                self.notes.append(f"{model.name}: it does not implement `predict_proba`, so `predict` is served")
+            else:
                 raise
-        self.calls[model.name] = call.model_copy(update={"library": "torch-autograd"})
+        self.calls[model.name] = call.model_copy(update=changes)
         return self._call_model(model, arguments)
 
     def combine(self, sample: Sample, outputs: Mapping[str, Flat], rows: Sequence[int] | None = None) -> list[Result]:
@@ -224,14 +241,17 @@ class PlainEnsemble:
             values = {name: flat.copy_value() for name, flat in outputs.items()}
         else:
             values = self.apply_rule(outputs)
-        with _running(f"function '{self.definition.last_function}'"):
+        subject = f"function '{self.definition.last_function}'"
+        with _running(subject, LastFunctionError):
             result = self.definition.combine(values, self._make_argument(sample))
-            by_record = split_result(result, len(sample.frame)) if self.definition.is_batched else [result]
+        may_be_columns = self.definition.takes_frames and isinstance(result, tuple)
+        with _running(subject, TupleResultError if may_be_columns else SaveError):
+            by_record = split_result(result, len(sample.frame)) if self.definition.takes_frames else [result]
             wanted = by_record if rows is None else [by_record[row] for row in rows]
             return [Result(value, is_named=has_names(result)) for value in wanted]
 
     def _make_argument(self, sample: Sample) -> Any:
-        if not self.definition.is_batched:
+        if not self.definition.takes_frames:
             return {name: _copy_cell(value) for name, value in sample.records[0].items()}
         frame = sample.frame.copy()
         for name, cells in sample.frame.items():
@@ -245,13 +265,29 @@ class PlainEnsemble:
         if self.definition.is_batched and counts != {records}:
             raise SaveError(f"with batched=True, a function returns one row for each of its {records}; got {listed}")
 
+    def _check_output_rows(self, outputs: Mapping[str, Flat], records: int) -> None:
+        may_be_squeezed = records == 1 and self.definition.combine is None
+        if not (self.definition.is_batched and self.definition.has_user_code) or may_be_squeezed:
+            return
+        for name, flat in outputs.items():
+            if not flat.has_count(records):
+                raise SaveError(
+                    f"member '{name}' does not return one row for each of {records} records; keep its batch axis "
+                    "first, or write the functions for one record, and omit `batched`"
+                )
 
-def _flatten(subject: str, value: Any) -> Flat:
+
+def _prepare_arguments(model: Model, arguments: Flat) -> Any:
+    value = arguments.copy_value()
+    return value if model.preprocess is None else model.preprocess(value)
+
+
+def _flatten(function: Function, value: Any) -> Flat:
     try:
         structure, leaves = flatten_arguments(value)
     except TypeError as error:
         remedy = "move the step that makes it into the member, as a pipeline or a function"
-        raise SaveError(f"{subject}: {error}; {remedy}") from error
+        raise UnsendableError(f"function '{function.name}': {error}; {remedy}", function.name) from error
     return Flat(structure, [copy_leaf(leaf) for leaf in leaves])  # the function may reuse a buffer
 
 

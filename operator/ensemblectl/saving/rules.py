@@ -17,7 +17,7 @@ from ensemble_runtime.functions.structures import rebuild, to_array
 from ensemble_runtime.members.postprocess import sigmoid, softmax
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.messages import format_names
-from ensemblectl.saving.definition import Model
+from ensemblectl.saving.definition import Model, is_proxy
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.outputs import MemberOutputs, are_distributions, declare_outputs
 from ensemblectl.saving.plain import Flat, PlainEnsemble, Run
@@ -188,6 +188,8 @@ def _list_classes(models: Sequence[Model]) -> tuple[str, ...]:
     """Return the names of the classes, if any member has them. XGBoost knows only their indices."""
     known: dict[tuple[str, ...], Any] = {}
     for model in models:
+        if is_proxy(model.model):
+            continue
         classes = tuple(map(format_class, getattr(model.model, "classes_", ())))
         if classes and classes != tuple(map(str, range(len(classes)))):
             known[classes] = model.name

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,8 @@ from ensemblectl.saving.definition import read_definition, to_object_name
 from ensemblectl.saving.dependencies.packages import provide_packages
 from ensemblectl.saving.direct.rewrite import drop_transform
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.fallbacks.search import run_with_fallbacks
+from ensemblectl.saving.fallbacks.single_rows import check_single_rows
 from ensemblectl.saving.folder import FUNCTIONS, GENERATED, MANIFEST, MEMBERS, SAMPLES, draft_folder
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
@@ -50,8 +53,8 @@ from ensemblectl.saving.reference.own_models import measure_drift, run_own_model
 from ensemblectl.saving.reference.whole_data import check_index_unneeded, check_whole_data
 from ensemblectl.saving.remedies import verify_draft
 from ensemblectl.saving.report import SaveReport
-from ensemblectl.saving.rules import RuleSetup, attach_rule, read_weighting, set_up_rule
-from ensemblectl.saving.sample import Sample, read_sample
+from ensemblectl.saving.rules import RuleSetup, Weighting, attach_rule, read_weighting, set_up_rule
+from ensemblectl.saving.sample import Sample, read_sample, split_array
 from ensemblectl.saving.samples import build_samples, list_unchecked_steps
 from ensemblectl.saving.settings.argument import check_settings, read_argument
 from ensemblectl.saving.settings.earlier import read_earlier
@@ -108,7 +111,7 @@ def save(
         combine: Takes each member's output for those rows by name, and the record. It returns an array, a mapping
             of named results, or any other value that JSON can hold.
         data: A DataFrame or a list of records, as clients will send them. A `pathlib.Path` marks a file, and a NumPy
-            array a tensor.
+            array a tensor. If no member has a function, it may also be an array of rows.
         rule: Without `combine`, a built-in rule. The default is the mean.
         weights: The members' weights in that rule, by name or in their order.
         postprocess: Takes the rule's output for a record's rows, and the record. It returns what `combine` may return.
@@ -126,10 +129,11 @@ def save(
     settings = read_argument(manifest)
     progress = _Progress()
     members, last_function, data = adapt_polars(members, last_function, data, is_batched=batched)
-    needs_tensors = isinstance(members, Mapping) and not all(map(has_function, members.values()))
-    sample, record = read_sample(data, _MAX_BATCHED_RECORDS, needs_tensors=needs_tensors)
+    have_functions = list(map(has_function, members.values())) if isinstance(members, Mapping) else []
+    data = data if any(have_functions) else split_array(data)
+    sample, record = read_sample(data, _MAX_BATCHED_RECORDS, needs_tensors=not all(have_functions))
     definition = read_definition(members, last_function, record, is_batched=batched)
-    plain = PlainEnsemble(replace(definition, has_postprocess=postprocess is not None))
+    definition = replace(definition, has_postprocess=postprocess is not None)
     weighting = None if combine is not None else read_weighting(rule, weights, list(members))
 
     with (
@@ -138,17 +142,18 @@ def save(
         HOSTS.keep_alive(),
         collect_captures() as captures,
     ):
-        check_settings(settings, read_earlier(destination).tree, [model.member for model in plain.definition.models])
+        check_settings(settings, read_earlier(destination).tree, [model.member for model in definition.models])
         with record_opened_files(captures.paths):
-            runs = _run_sample(plain, data, sample, record, progress)
-            runs = attach_rule(plain, weighting, runs)
-        warnings: list[str] = []
+            run_variant = partial(_run_variant, data, sample, record, weighting, progress)
+            plain, runs = run_with_fallbacks(definition, record, run_variant)
+        warnings = list(plain.notes)
         check_repeatable(plain, runs)
         own_outputs = run_own_models(plain, runs, progress.show, warnings)
         record = choose_nulls(plain, sample, record, warnings)
         if plain.definition.is_batched:
             progress.show(f"running plain Python on all {len(data):,} records", is_slow=len(data) > _MANY_RECORDS)
             _check_batching(plain, data, runs, record, warnings)
+        if plain.definition.takes_frames:
             record = extend_categories(plain, runs[0], record)
         try:
             probes = run_probes(plain, sample, record, Path(scratch), has_dtypes=hasattr(data, "dtypes"))
@@ -229,6 +234,20 @@ class _Progress:
             with show_notes():
                 note(f"{step} ...")
             self._printed = time.monotonic()
+
+
+def _run_variant(
+    data: Any, sample: Sample, record: Record, weighting: Weighting | None, progress: _Progress, plain: PlainEnsemble
+) -> list[Run]:
+    """Run the sample with one calling convention, and raise `SaveError` if that does not suit the code."""
+    runs = attach_rule(plain, weighting, _run_sample(plain, data, sample, record, progress))
+    if plain.definition.takes_single_rows:
+        check_repeatable(plain, runs)  # random results would seem to depend on the other rows
+        check_single_rows(plain, data, record, runs)
+    elif plain.definition.is_batched and plain.definition.has_user_code:
+        # An axis of folds, or a tuple of columns, may be as long as the batch by chance.
+        plain.run(runs[0].sample.append(sample.take([0])))
+    return runs
 
 
 def _run_sample(plain: PlainEnsemble, data: Any, sample: Sample, record: Record, progress: _Progress) -> list[Run]:
@@ -369,6 +388,8 @@ class _Writer:
         if layout.takes_frames:  # its dtypes may need a package
             frame = Leaf(form=Form.FRAME, columns=layout.record.columns)
             values.append(Value(structure=Structure(kind="leaf"), leaves=(frame,)))
+        if definition.keeps_types and any(member.call.is_torch for member in layout.members):
+            values.append(Value(structure=Structure(kind="leaf"), leaves=(Leaf(form=Form.TORCH),)))
         pickled = pickle_objects(
             "the functions",
             objects,

@@ -93,6 +93,12 @@ def can_hold_null(dtype: Any) -> bool:
     return not (isinstance(dtype, np.dtype) and dtype.kind in "biu")
 
 
+def split_array(data: Any) -> Any:
+    """Return an array of numbers as records with the one tensor `input`, and any other `data` unchanged."""
+    is_batch = isinstance(data, np.ndarray) and data.ndim >= 2 and data.dtype.kind in "biuf"
+    return [{"input": row} for row in np.asarray(data)] if is_batch else data
+
+
 def read_sample(data: Any, max_records: int, *, needs_tensors: bool = False) -> tuple[Sample, Record]:
     """Return up to so many records, the unusual ones first, and their layout.
 

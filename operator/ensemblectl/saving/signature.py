@@ -46,13 +46,15 @@ class Signature:
     members: Sequence[MemberOutputs]
     truncated_inputs: set[str]
     """The inputs whose limit is the length at which their function truncates texts."""
+    takes_batches: bool
+    """Whether the functions may get several records at once."""
     has_transform: bool = True
     """If not, `inputs` are those of `record`, and the arguments in `layout` no longer name them; see `direct`."""
 
     @property
     def is_batched(self) -> bool:
         """Whether the server can call the functions with the records of several requests."""
-        if not self.layout.takes_frames or any(spec.is_file for spec in self.record):
+        if not self.takes_batches or any(spec.is_file for spec in self.record):
             return False
         if not all(spec.fixed for spec in self.results or ()):
             return False
@@ -123,7 +125,19 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
     items = _declare_items(record, plain_runs, probes)
     if results is not None and arrangement.has_any_counts:
         results = list(map(allow_any_count, results))
-    return Signature(ensemble, items, specs, outputs, results, runs, len(verified), rows, members, truncated)
+    return Signature(
+        ensemble,
+        items,
+        specs,
+        outputs,
+        results,
+        runs,
+        len(verified),
+        rows,
+        members,
+        truncated,
+        takes_batches=definition.is_batched,
+    )
 
 
 def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[ItemSpec]:
@@ -185,7 +199,7 @@ def _build_layout(
         record=record,
         functions=tuple(functions),
         members=tuple(member_layouts),
-        takes_frames=plain.definition.is_batched,
+        takes_frames=plain.definition.takes_frames,
         packs_rows=packs_rows,
     )
 

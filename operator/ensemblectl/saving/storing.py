@@ -74,12 +74,16 @@ def store_member(
 
 def _is_torch_code(model: Model) -> bool:
     """Return whether a Python member can follow its cell to a GPU."""
+    if model.preprocess is not None:  # nothing can move the tensors within its arguments
+        return False
     if model.kind is Kind.KERAS:
         return bool(model.keras.backend.backend() == "torch")
     return model.kind is Kind.TORCH or model.needed_mode is not None
 
 
 def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
+    if task.model.preprocess is not None:
+        raise UnsuitableError("its preprocessing function runs in the member")
     if task.layout.is_serialized:
         part = "arguments or its output do" if task.layout.arguments.is_serialized else "output does"
         raise UnsuitableError(f"it is called for one record at a time, because its {part} not fit rows of tensors")
@@ -116,7 +120,7 @@ def _make_task(signature: Signature, outputs: Sequence[TensorSpec], index: int, 
         examples.append(Example(_conform(rows, inputs), [own[run] for own in arrays]))
     own_outputs = [by_name[name] for name in layout.output.tensors]
     task = Task(member.model, layout, inputs, own_outputs, examples, folder, prober)
-    may_be_exported = member.model.is_network and not layout.is_serialized
+    may_be_exported = member.model.is_network and member.model.preprocess is None and not layout.is_serialized
     return replace(task, examples=_choose_network_examples(task, signature)) if may_be_exported else task
 
 
@@ -144,6 +148,8 @@ def _write_python_member(task: Task) -> StoredMember:
         model = PicklableKerasModel(task.model.keras, model)
         prelude = f"import os\n\nos.environ['KERAS_BACKEND'] = {task.model.keras.backend.backend()!r}\n\n"
     objects = {"model": model, CLASSES_KEY: task.layout.arguments.structure.classes}
+    if task.model.preprocess is not None:
+        objects["preprocess"] = task.model.preprocess
     pickled = pickle_objects(f"member '{task.model.name}'", objects, [task.layout.arguments])
     is_torch = _is_torch_code(task.model)
     class_name = SAVED_TORCH_CLASS if is_torch else _CLASS_NAME

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from ensemble_runtime.devices.torch_placement import HALF_DTYPES, list_tensors
+from ensemble_runtime.functions.calls import PREDICT_METHODS
 
 _PARALLEL_WRAPPERS = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
 
@@ -20,6 +21,16 @@ def unwrap_module(module: Any) -> Any:
     while isinstance(module, _PARALLEL_WRAPPERS) or hasattr(module, "_orig_mod"):
         module = module._orig_mod if hasattr(module, "_orig_mod") else module.module
     return module
+
+
+def find_forward_substitute(module: Any) -> str | None:
+    """Return the name of the method that predicts, if a module has no `forward`."""
+    forward = getattr(module, "forward", None)
+    has_forward = getattr(forward, "__func__", None) is not torch.nn.Module.forward
+    has_own_call = type(module).__call__ is not torch.nn.Module.__call__
+    if has_forward or has_own_call:
+        return None
+    return next((name for name in PREDICT_METHODS if hasattr(module, name)), None)
 
 
 def copy_for_inference(module: Any) -> Any:
@@ -41,6 +52,9 @@ def copy_for_inference(module: Any) -> Any:
             del parent.forward
         elif "forward" in vars(parent):
             vars(parent)["forward"] = _rebind_function(vars(parent)["forward"], memo)
+    method = find_forward_substitute(module)
+    if method is not None:
+        copy.forward = getattr(copy, method)
     copy.cpu().eval()
     return copy.float() if has_halves(module) else copy
 

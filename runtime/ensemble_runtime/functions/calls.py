@@ -17,26 +17,30 @@ from ensemble_runtime.functions.structures import (
 )
 from ensemble_runtime.transforms.base import Array
 
+PREDICT_METHODS = ("predict_proba", "predict")
+"""In the order of preference."""
+
 
 def call_model(model: Any, call: Call, arguments: Any, *, keeps_objects: bool = False) -> tuple[Structure, list[Array]]:
     """Return the structure and the arrays of a model's output; see `flatten_output`."""
+    converted = arguments if call.float_dtype is None else _convert_leaves(arguments, call)
     if call.is_torch:
         import torch
 
         with torch.set_grad_enabled(call.needs_autograd):
-            output = pass_arguments(model, call, _convert_leaves(arguments, call))
+            output = pass_arguments(model, call, converted)
     elif call.library == "keras":
-        converted = _convert_leaves(arguments, call)
         if isinstance(converted, dict):  # Keras 3 takes a subclass for a single input
             converted = dict(converted)
         output = model(list(converted) if isinstance(converted, tuple) else converted, training=False)
     elif call.library == "xgboost-booster":
         import xgboost
 
-        output = model.predict(xgboost.DMatrix(arguments, enable_categorical=True))
+        is_matrix = isinstance(arguments, xgboost.DMatrix)
+        output = model.predict(arguments if is_matrix else xgboost.DMatrix(arguments, enable_categorical=True))
     else:
         output = pass_arguments(model, call, arguments)
-    structure, leaves = flatten_output(output, keeps_objects=keeps_objects)
+    structure, leaves = flatten_output(output, keeps_objects=keeps_objects, keeps_types=call.keeps_types)
     return structure, [to_array(leaf).copy() for leaf in leaves]  # a model may reuse the memory of its output
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from operator import not_
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -26,6 +27,8 @@ class Structure(_Stored):
     children: tuple[Structure, ...] = ()
     keys: tuple[str | int, ...] = ()
     value: Scalar = None
+    restores: Literal["torch", "builtin"] | None = Field(None, exclude_if=not_)
+    """For a leaf of an output with `Call.keeps_types`: whether its array was a tensor, or a list or a scalar."""
     classes: tuple[type, ...] = Field((), exclude=True)
     """Those from which its objects may be created. An archive has them among its pickled objects."""
 
@@ -109,6 +112,8 @@ class Call(_Stored):
     """Whether a mapping holds keyword arguments. Otherwise it is the only argument."""
     float_dtype: str | None = None
     """For a network: the dtype to which its floating-point arguments are converted."""
+    keeps_types: bool = Field(False, exclude_if=not_)
+    """Whether the combine function gets the output in the model's own types, and not as NumPy."""
 
     @property
     def is_torch(self) -> bool:

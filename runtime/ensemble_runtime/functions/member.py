@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -36,11 +37,16 @@ class SavedCallable:
         if is_synthetic(self._layout, inputs):
             return make_placeholders(self._layout, self.outputs, inputs)
         with apply_placement(self._placement), use_own_modules(self._objects):
-            return predict_rows(self._model, self._layout, inputs)
+            return predict_rows(self._model, self._layout, inputs, self._objects.get("preprocess"))
 
 
-def predict_rows(model: Any, layout: MemberLayout, rows: Tensors) -> dict[str, Array]:
+def predict_rows(
+    model: Any, layout: MemberLayout, rows: Tensors, preprocess: Callable[[Any], Any] | None = None
+) -> dict[str, Array]:
     """Return a model's outputs for rows of the pipeline, by the names of their tensors.
+
+    Args:
+        preprocess: The preprocessing function, if it runs in the member.
 
     Raises:
         Exception: Anything that the model raises. A `RuntimeError` if its output has another structure than before.
@@ -48,15 +54,19 @@ def predict_rows(model: Any, layout: MemberLayout, rows: Tensors) -> dict[str, A
     if layout.runs_alone:
         count = len(next(iter(rows.values())))
         calls = [take_row(rows, row) if layout.packs_rows else slice_rows(rows, row, 1) for row in range(count)]
-        return concatenate([_predict_once(model, layout, tensors) for tensors in calls])
+        return concatenate([_predict_once(model, layout, tensors, preprocess) for tensors in calls])
     groups = group_rows([column for leaf in layout.arguments.leaves for column in leaf.columns], rows)
     if groups is None:
-        return _predict_once(model, layout, rows)
-    return concatenate([_predict_once(model, layout, select_rows(rows, group)) for group in groups], groups)
+        return _predict_once(model, layout, rows, preprocess)
+    return concatenate([_predict_once(model, layout, select_rows(rows, group), preprocess) for group in groups], groups)
 
 
-def _predict_once(model: Any, layout: MemberLayout, tensors: Tensors) -> dict[str, Array]:
+def _predict_once(
+    model: Any, layout: MemberLayout, tensors: Tensors, preprocess: Callable[[Any], Any] | None
+) -> dict[str, Array]:
     arguments = decode_value(layout.arguments, tensors)
+    if preprocess is not None:
+        arguments = preprocess(arguments)
     structure, arrays = call_model(model, layout.call, arguments, keeps_objects=layout.output.is_serialized)
     if layout.output.is_serialized:
         arrays = serialize(structure, arrays)

@@ -88,13 +88,19 @@ def flatten_arguments(arguments: object, *, keeps_methods: bool = True) -> tuple
     return flattener.flatten(arguments), flattener.leaves
 
 
-def flatten_output(output: object, *, keeps_objects: bool = False) -> tuple[Structure, list[Any]]:
+def flatten_output(
+    output: object, *, keeps_objects: bool = False, keeps_types: bool = False
+) -> tuple[Structure, list[Any]]:
     """Return the structure and the arrays of a model's output.
 
     Args:
         keeps_objects: Whether the output can be serialized. If not, all scalars become arrays, and objects None.
+        keeps_types: Whether `rebuild` returns tensors, lists and tables as such, given their arrays.
+
+    Raises:
+        TypeError: A table must keep its type, but cannot be serialized.
     """
-    flattener = _Flattener(is_output=True, keeps_objects=keeps_objects)
+    flattener = _Flattener(is_output=True, keeps_objects=keeps_objects, keeps_types=keeps_types)
     return flattener.flatten(output), flattener.leaves
 
 
@@ -103,12 +109,12 @@ class _Flattener:
     is_output: bool
     keeps_objects: bool
     keeps_methods: bool = False
+    keeps_types: bool = False
     leaves: list[Any] = dataclasses.field(default_factory=list)
 
     def flatten(self, value: Any) -> Structure:
         if self._is_leaf(value):
-            self.leaves.append(value)
-            return _LEAF
+            return self._flatten_leaf(value)
         scalar = value.item() if isinstance(value, np.generic) else value
         if scalar is None or isinstance(scalar, _SCALAR_TYPES):
             return Structure(kind="constant", value=scalar)
@@ -130,6 +136,17 @@ class _Flattener:
         if form is Form.TORCH:
             return str(getattr(value, "layout", None)) == "torch.strided"
         return form is not Form.LIST or _is_regular_list(value)
+
+    def _flatten_leaf(self, value: Any) -> Structure:
+        form = find_form(value) if self.keeps_types else Form.ARRAY
+        if form in (Form.FRAME, Form.SERIES, Form.SPARSE):  # its labels may differ for each record
+            if not self.keeps_objects:
+                raise TypeError(f"rows of tensors cannot hold a whole {type(value).__name__}")
+            return self._flatten_object(value)
+        self.leaves.append(value)
+        if form is Form.ARRAY or isinstance(value, np.generic):
+            return _LEAF
+        return Structure(kind="leaf", restores="torch" if form is Form.TORCH else "builtin")
 
     def _flatten_all(self, values: Iterable[Any]) -> tuple[Structure, ...]:
         return tuple(map(self.flatten, values))
@@ -212,7 +229,7 @@ def rebuild(structure: Structure, leaves: Iterable[Any]) -> Any:
 
 def _rebuild(structure: Structure, leaves: Iterator[Any], classes: Sequence[type]) -> Any:
     if structure.kind == "leaf":
-        return next(leaves)
+        return _restore_leaf(structure, next(leaves))
     if structure.kind == "constant":
         return structure.value
     children = [_rebuild(child, leaves, classes) for child in structure.children]
@@ -224,6 +241,14 @@ def _rebuild(structure: Structure, leaves: Iterator[Any], classes: Sequence[type
         create_class: Any = namedtuple
         return create_class("Output", structure.keys)(*children)
     return tuple(children) if structure.kind == "tuple" else children
+
+
+def _restore_leaf(structure: Structure, values: Any) -> Any:
+    if structure.restores == "torch":
+        import torch
+
+        return torch.as_tensor(values)
+    return values.tolist() if structure.restores == "builtin" else values
 
 
 def mark_attributes(structure: Structure) -> list[bool]:

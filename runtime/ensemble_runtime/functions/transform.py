@@ -124,7 +124,7 @@ class _Functions(Transform[FunctionsOptions]):
     def _check_row_count(self, member: MemberLayout, rows: Tensors, records: int) -> None:
         counts = {len(np.atleast_1d(rows[name])) for name in member.arguments.tensors}
         # Without `packs_rows`, a member that runs alone could not see the rows of an item together.
-        needs_single_rows = member.runs_alone or self.layout.takes_frames
+        needs_single_rows = member.runs_alone or self.options.batched
         # A network returns no rows for no rows, so it computes a row of padding. Other models may do anything.
         is_network = member.call.is_torch or member.call.library == "keras"
         accepts_no_rows = is_network and self._last_function is not None and not needs_single_rows
@@ -328,7 +328,11 @@ class _RowsOfItem(Split):
 
     def finish(self) -> Tensors:
         with closing(self._items):
-            return take_row(self._functions.make_results(self._items, self._stack_outputs()), 0)
+            results = self._functions.make_results(self._items, self._stack_outputs())
+        for name, values in results.items():
+            if values.shape[:1] != (1,):  # a function that takes a DataFrame returns the batch axis itself
+                raise TransformError(f"result '{name}' has the shape {list(values.shape)}, expected one row")
+        return take_row(results, 0)
 
     def _stack_outputs(self) -> Tensors:
         by_row = [self._outputs[row] for row in range(self.count)]

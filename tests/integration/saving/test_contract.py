@@ -92,7 +92,7 @@ def test_batched_functions_that_depend_on_other_rows_are_rejected(tmp_path, func
         ({"model": lambda rows: rows + random.random()}, "member 'm' is random"),
         ({"function": lambda frame: to_rows(frame)[:1], "batched": True}, "one row for each"),
         ({"function": lambda item: item["y"]}, "fails on `data`: KeyError"),
-        ({"function": lambda item: np.ones((2, 1)), "combine": None}, "pass `combine`"),
+        ({"function": lambda item: np.ones((2, 1)), "combine": None}, "pass `postprocess`"),
         ({"rule": "Median"}, "replace `combine`"),
         ({"combine": None, "rule": "Average"}, "rule: got 'Average'"),
         ({"combine": None, "weights": [1, 2]}, "weights: expected one for each"),

@@ -13,7 +13,7 @@ from ensemble_runtime.devices.torch_placement import HALF_DTYPES
 from ensemble_runtime.functions.structures import flatten_arguments, rebuild
 from ensemblectl.saving.cpu_calls import skip_compilation
 from ensemblectl.saving.module_state import preserve_module
-from ensemblectl.saving.torch_modules import unwrap_module
+from ensemblectl.saving.torch_modules import find_forward_substitute, unwrap_module
 
 
 class _Convention(NamedTuple):
@@ -31,6 +31,8 @@ class LiveModule:
         # DistributedDataParallel would wait for the other ranks. A wrapper with hooks is part of the model, however.
         has_hooks = bool(original._forward_hooks or original._forward_pre_hooks)
         self._module = original if has_hooks else unwrap_module(original)
+        self.method = find_forward_substitute(self._module)
+        """The method that is called instead of the module, if any."""
         tensors = [*self._module.parameters(), *self._module.buffers()]
         self._device = tensors[0].device if tensors else torch.device("cpu")
         weights = [weight for weight in self._module.parameters() if weight.is_floating_point()]
@@ -83,8 +85,9 @@ class LiveModule:
         structure, leaves = flatten_arguments((args, kwargs))
         own_args, own_kwargs = rebuild(structure, [self._move(leaf, convention.dtype) for leaf in leaves])
         autocast = torch.autocast(self._device.type, convention.dtype) if convention.uses_autocast else nullcontext()
+        function = self._module if self.method is None else getattr(self._module, self.method)
         with autocast, skip_compilation():
-            return self._module(*own_args, **own_kwargs)
+            return function(*own_args, **own_kwargs)
 
     def _move(self, leaf: Any, dtype: Any) -> Any:
         if not isinstance(leaf, torch.Tensor):

@@ -107,6 +107,8 @@ def _predict(plain: PlainEnsemble, model: Model, live: Callable[..., object], ru
 def _list_changes(live: LiveModule) -> list[str]:
     """Describe how the served model differs from the user's."""
     notes = []
+    if live.method is not None:
+        notes.append(f"it has no `forward`, so `{live.method}` is served")
     layers = live.list_training_layers()
     if live.is_training:
         notes.append("in training mode, but served in eval mode, without dropout; call `eval()` to confirm that")

@@ -14,7 +14,7 @@ import numpy as np
 
 from ensemblectl.saving.definition import Function, Model
 from ensemblectl.saving.equality import are_same_results, is_padded, is_same_output, is_same_value
-from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.errors import DependenceError, SaveError
 from ensemblectl.saving.independence import describe_dependence
 from ensemblectl.saving.plain import Flat, PlainEnsemble, Run, is_table
 from ensemblectl.saving.sample import Sample, to_frame
@@ -54,17 +54,19 @@ def check_index_unneeded(plain: PlainEnsemble, data: Any, sample: Sample) -> Non
     indexed = replace(sample, frame=to_frame(data).iloc[list(sample.positions)])
     has_own_index = not indexed.frame.index.equals(sample.frame.index)
     if has_own_index and plain.prober.attempt(plain.run, indexed) is not None:
-        raise _describe_index("the ensemble")
+        raise describe_index("the ensemble")
 
 
 def _may_read_other_rows(model: Model, run: Run) -> bool:
     """Return whether a member may hold the user's code, and gets the keys and the index of a table."""
     takes_table = any(map(is_table, run.arguments[model.function].leaves))
-    return takes_table and not model.is_network and not model.is_booster
+    is_library_code = (model.is_network or model.is_booster) and model.preprocess is None
+    return takes_table and not is_library_code
 
 
-def _describe_index(subject: str) -> SaveError:
-    return SaveError(
+def describe_index(subject: str) -> SaveError:
+    """Return the error for a step that reads the index of `data`."""
+    return DependenceError(
         f"{subject} depends on the index of `data`, which a request does not have; pass `data.reset_index()`, and "
         "read that column instead, as in `frame.join(history, on='customer')`"
     )
@@ -123,7 +125,7 @@ class _WholeData:
                 continue
             indexed = self._plain.prober.attempt(self._call_function, function, self._restore_index(run))
             needs_index = indexed is not None and not is_same_value(indexed, run.arguments[index])
-            raise _describe_index(subject) if needs_index else describe_dependence(subject)
+            raise describe_index(subject) if needs_index else describe_dependence(subject)
         return arguments
 
     def _has_same_arguments(self, function: int, expected: Flat, run: Run) -> bool:
@@ -147,7 +149,7 @@ class _WholeData:
         except SaveError as error:
             self._warnings.append(f"on all records at once, {error}, {_UNCHECKED}")
             return
-        if not _has_rows(output, arguments.rows):  # the server will call it with one row at a time
+        if not output.has_count(arguments.rows):  # the server will call it with one row at a time
             return
         for run in self._runs:
             expected = output.take_rows(self._locate(run))
@@ -158,7 +160,7 @@ class _WholeData:
             indexed = self._plain.call_function(function, self._restore_index(run))
             with_index = self._plain.prober.attempt(self._plain.predict, model, indexed)
             needs_index = with_index is not None and not is_same_output(with_index, actual)
-            raise _describe_index(subject) if needs_index else describe_dependence(subject)
+            raise describe_index(subject) if needs_index else describe_dependence(subject)
 
     def _predict_in_time(self, model: Model, arguments: Flat) -> Flat:
         """Return the output for all rows, unless calls with fewer show that it would take too long."""
@@ -178,7 +180,7 @@ class _WholeData:
         """Check the combine function. A network may need hours for all rows, so the sample lends them its outputs."""
         subject = f"function '{self._plain.definition.last_function}'"
         runs = [run for run in self._runs if _list_row_shapes(run) == _list_row_shapes(self._runs[0])]
-        if not all(_has_rows(flat, len(run.sample.records)) for run in runs for flat in run.outputs.values()):
+        if not all(flat.has_count(len(run.sample.records)) for run in runs for flat in run.outputs.values()):
             return  # `derive_signature` rejects such a member
         rows = [row for run in runs for row in self._locate(run)]
         try:
@@ -193,7 +195,7 @@ class _WholeData:
                 continue
             indexed = self._plain.prober.attempt(self._plain.combine, self._restore_index(run), run.outputs)
             needs_index = indexed is not None and not are_same_results(indexed, run.results)
-            raise _describe_index(subject) if needs_index else describe_dependence(subject)
+            raise describe_index(subject) if needs_index else describe_dependence(subject)
 
     def _spread_outputs(self, runs: Sequence[Run], rows: Sequence[int]) -> Mapping[str, Flat]:
         """Return outputs for all rows. These rows have their own, and the others repeat them."""
@@ -204,10 +206,6 @@ class _WholeData:
             arrays_by_leaf = zip(*(run.outputs[name].leaves for run in runs), strict=True)
             outputs[name] = Flat(first.structure, [np.concatenate(arrays)[sources] for arrays in arrays_by_leaf])
         return outputs
-
-
-def _has_rows(output: Flat, count: int) -> bool:
-    return all(values.shape[:1] == (count,) for values in output.leaves)
 
 
 def _list_row_shapes(run: Run) -> list[tuple[int, ...]]:

@@ -99,7 +99,10 @@ def _arrange_function(
     definition = plain.definition
     models = definition.list_models(function)
     values = [run.arguments[function] for run in runs]
-    arguments = _try_tensors(definition, function, values, sample_runs)
+    # One row of a ragged batch looks regular, and a Python member that gets single rows gains little from tensors.
+    are_python = all(model.kind is Kind.CALLABLE or model.preprocess is not None for model in models)
+    skips_tensors = definition.takes_single_rows and are_python
+    arguments = None if skips_tensors else _try_tensors(definition, function, values, sample_runs)
     if arguments is not None:
         batchings = {model.name: _probe_member(plain, model, arguments, runs[:sample_runs]) for model in models}
         if definition.is_batched or _can_gain_from_tensors(plain, function, arguments, list(batchings.values())):

@@ -39,8 +39,8 @@ def has_related_lengths(plain: PlainEnsemble, function: int, layout: Value, rows
 def has_irregular_output(plain: PlainEnsemble, model: Model, batching: Batching, runs: Sequence[Run]) -> bool:
     """Return whether the structure or the sizes of a member's output may depend on the values of a record."""
     outputs = [run.outputs[model.name] for run in runs]
-    if model.kind is Kind.TABULAR:
-        return False
+    if model.is_bare_estimator:
+        return any(flat.structure.has_objects for flat in outputs)
     if not _can_be_tensors(outputs):
         return True
     if is_scripted(model):  # it cannot be stored as a Python member

@@ -157,6 +157,7 @@ _BUILDERS: Mapping[str, Callable[..., Any]] = {
     "column": lambda cells, dtype: _import_pandas().Series(cells, dtype=dtype),
     "categorical": _build_categorical,
     "index": _build_index,
+    "range-index": lambda name, *bounds: _import_pandas().RangeIndex(*bounds, name=name),
     "series": lambda name, index, column: column.set_axis(index).rename(name),
     "frame": _build_frame,
 }

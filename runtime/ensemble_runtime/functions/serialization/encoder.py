@@ -108,11 +108,14 @@ class Encoder:
             return ["frame", self.encode(value.columns), self.encode(value.index), *columns]
         if isinstance(value, pandas.Series):
             return ["series", self.encode(value.name), self.encode(value.index), self._encode_column(value)]
-        if isinstance(value, pandas.Index):
-            levels = [self._encode_column(value.get_level_values(level)) for level in range(value.nlevels)]
-            frequency = getattr(value, "freqstr", None)
-            return ["index", self.encode(list(value.names)), frequency, *levels]
-        return None
+        return self._encode_index(value) if isinstance(value, pandas.Index) else None
+
+    def _encode_index(self, index: Any) -> list[Any]:
+        if isinstance(index, sys.modules["pandas"].RangeIndex):  # its labels are Python's integers, not NumPy's
+            return self._make_node("range-index", (index.name, index.start, index.stop, index.step))
+        levels = [self._encode_column(index.get_level_values(level)) for level in range(index.nlevels)]
+        frequency = getattr(index, "freqstr", None)
+        return ["index", self.encode(list(index.names)), frequency, *levels]
 
     def _encode_column(self, column: Any) -> list[Any]:
         if column.dtype.name == "category":
