@@ -16,7 +16,7 @@ from support.testbed.machines import OUTSIDE_ADDRESS, Machines
 from support.testbed.models import COLUMNS
 from support.testbed.served import Served
 
-pytestmark = pytest.mark.timeout(600)  # the first test brings the cluster up
+pytestmark = pytest.mark.timeout(1200)  # the first test brings the cluster up
 ROWS = np.linspace(-2, 2, 5 * COLUMNS, dtype=np.float32).reshape(5, COLUMNS)
 
 
