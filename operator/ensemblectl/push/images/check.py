@@ -9,7 +9,6 @@ import copy
 import io
 import re
 import subprocess
-import sys
 import tarfile
 import tempfile
 from collections.abc import Mapping
@@ -33,7 +32,7 @@ from ensemblectl.push.images.containers import TIMEOUT_EXIT_CODE, TIMEOUT_SECOND
 
 MANIFEST_FILE = "ensemble.yaml"
 
-_COMMAND = ("python", "-P", "-m", "ensemblectl.push.images.check_main")
+_COMMAND = ("python", "-P", "-m", "ensemblectl.cli.image_check")
 _LOG_LINES = 30
 _DIAGNOSES = {
     r"([\w.+-]+\.so[\d.]*): cannot open shared object": (
@@ -49,7 +48,7 @@ _DIAGNOSES = {
 
 
 class CheckReport(BaseModel):
-    """The findings of `check_main`."""
+    """The findings of `cli.image_check`."""
 
     versions: dict[str, str] = {}
     outcome: str | None = None
@@ -92,7 +91,7 @@ class ImageCheck:
         for line in finished.stderr.splitlines()[-_LOG_LINES:]:
             is_json_log = line.startswith("{")  # the runtime also prints its error as text
             if not is_json_log:
-                print(line, file=sys.stderr)
+                note(line)
 
         report = _parse_report(finished.stdout)
         for name, version in sorted(self.versions.items()):

@@ -1,4 +1,4 @@
-"""The program that `check` runs inside an image. It reads an ensemble's archive, and prints a `CheckReport`."""
+"""The program that `push` runs inside an image. It reads an ensemble's archive, and prints a `CheckReport`."""
 
 from __future__ import annotations
 
