@@ -16,9 +16,12 @@ from ensemble_runtime.transforms.chain import count_rows
 from ensemblectl.saving.definition import Model
 from ensemblectl.saving.equality import is_same_output
 from ensemblectl.saving.plain import Flat, PlainEnsemble
+from ensemblectl.saving.prober import Prober
 
 _PROBE_ROWS = 3
 _LOUD_FACTOR = 1000
+_SHORTENING = 8
+"""The factor between two probed lengths of a model that is too slow for the longer one."""
 
 
 @dataclass(frozen=True)
@@ -76,15 +79,26 @@ def _select_similar_rows(first: Tensors, rows: Sequence[Tensors]) -> dict[str, A
     return {name: values[chosen] for name, values in batch.items()}
 
 
-def find_max_length(accepts: Callable[[int], bool], works: int, limit: int) -> int:
+def find_max_length(accepts: Callable[[int], bool], works: int, limit: int, prober: Prober) -> int:
     """Return the limit, or else the largest length below it that is accepted. `works` is known to be."""
+    timeouts = prober.timeouts
     if works >= limit or accepts(limit):
         return max(works, limit)
     fails = limit
     while fails - works > 1:
+        # A bisection would make many slow calls, and end at a length that takes seconds in every warm-up.
+        if prober.timeouts > timeouts:
+            return _shorten_until_accepted(accepts, works, fails)
         middle = (works + fails) // 2
         if accepts(middle):
             works = middle
         else:
             fails = middle
     return works
+
+
+def _shorten_until_accepted(accepts: Callable[[int], bool], works: int, too_slow: int) -> int:
+    length = too_slow // _SHORTENING
+    while length > works and not accepts(length):
+        length //= _SHORTENING
+    return max(works, length)

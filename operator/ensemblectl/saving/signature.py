@@ -163,7 +163,7 @@ def _limit_inputs(
     if not is_truncated:
         accepts = partial(_accepts_length, plain, function, layout, specs, rows[0], packs_rows)
         longest_in_sample = max(lengths[: len(rows) - len(probes.resized)])
-        limit = find_max_length(accepts, longest, choose_length_limit(specs, longest_in_sample))
+        limit = find_max_length(accepts, longest, choose_length_limit(specs, longest_in_sample), plain.prober)
     limited = [spec if spec.fixed else spec.model_copy(update={"max_length": limit}) for spec in specs]
     return _Inputs(limited, limit / longest, is_truncated)
 
