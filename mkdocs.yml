@@ -26,76 +26,78 @@ validation:
 
 nav:
   - Home: index.md
-  - Tutorials:
-      - tutorials/first-ensemble.md
-      - tutorials/save.md
-      - tutorials/kubernetes.md
-      - tutorials/hugging-face.md
-      - tutorials/tabular-blend.md
-      - tutorials/nnunet.md
-      - tutorials/autogluon.md
-  - For model owners:
-      - Import models:
-          - how-to/generate-a-manifest.md
-          - how-to/write-a-manifest.md
-          - how-to/tree-models.md
-          - how-to/training-versions.md
-          - how-to/export.md
-          - how-to/photos.md
-          - how-to/text.md
-          - how-to/yolo.md
-          - how-to/nnunet.md
+  - Start:
+      - start/first-ensemble.md
+      - start/kubernetes.md
+  - Recipes:
+      - recipes/tables.md
+      - recipes/tabular-blend.md
+      - recipes/hugging-face.md
+      - recipes/nnunet.md
+      - recipes/autogluon.md
+  - Lifecycle:
+      - Import model files:
+          - lifecycle/import/generate-a-manifest.md
+          - lifecycle/import/write-a-manifest.md
+          - lifecycle/import/tree-models.md
+          - lifecycle/import/training-versions.md
+          - lifecycle/import/export.md
+          - lifecycle/import/photos.md
+          - lifecycle/import/text.md
+          - lifecycle/import/yolo.md
+          - lifecycle/import/nnunet.md
       - Combine predictions:
-          - how-to/tasks/index.md
-          - how-to/tasks/classification.md
-          - how-to/tasks/regression.md
-          - how-to/tasks/uncertainty.md
-          - how-to/tasks/segmentation.md
-          - how-to/tasks/detection.md
-          - how-to/tasks/embeddings.md
-      - Check and improve:
-          - how-to/verify.md
-          - how-to/evaluate.md
-          - how-to/optimize.md
-          - how-to/cascades.md
-          - how-to/tune-performance.md
-          - how-to/engines.md
-          - how-to/shadow.md
-          - how-to/log-predictions.md
-      - Serve and score:
-          - how-to/operations.md
-          - how-to/containers.md
-          - how-to/push.md
-          - how-to/send-requests.md
-          - how-to/explain.md
-          - how-to/score-a-dataset.md
-          - how-to/score-on-a-cluster.md
+          - lifecycle/combine/index.md
+          - lifecycle/combine/classification.md
+          - lifecycle/combine/regression.md
+          - lifecycle/combine/uncertainty.md
+          - lifecycle/combine/segmentation.md
+          - lifecycle/combine/detection.md
+          - lifecycle/combine/embeddings.md
       - Extend:
-          - how-to/python-members.md
-          - how-to/transforms.md
-          - how-to/write-a-plugin.md
-  - For platform teams:
-      - Install:
-          - how-to/install.md
-          - how-to/production-checklist.md
-          - how-to/gpus.md
-          - how-to/cluster-add-ons.md
-          - how-to/upgrade.md
+          - lifecycle/extend/python-members.md
+          - lifecycle/extend/transforms.md
+          - lifecycle/extend/write-a-plugin.md
+      - Verify:
+          - lifecycle/verify/verify.md
+          - lifecycle/verify/evaluate.md
+      - Optimize:
+          - lifecycle/optimize/optimize.md
+          - lifecycle/optimize/cascades.md
+          - lifecycle/optimize/tune-performance.md
+          - lifecycle/optimize/engines.md
+      - Serve and score:
+          - lifecycle/serve/operations.md
+          - lifecycle/serve/containers.md
+          - lifecycle/serve/send-requests.md
+          - lifecycle/serve/explain.md
+          - lifecycle/serve/score-a-dataset.md
+          - lifecycle/serve/score-on-a-cluster.md
+      - Run the operator:
+          - lifecycle/cluster/install.md
+          - lifecycle/cluster/production-checklist.md
+          - lifecycle/cluster/gpus.md
+          - lifecycle/cluster/cluster-add-ons.md
+          - lifecycle/cluster/share-a-cluster.md
+          - lifecycle/cluster/share-gpus.md
+          - lifecycle/cluster/node-maintenance.md
+          - lifecycle/cluster/upgrade.md
       - Deploy:
-          - how-to/load-models.md
-          - how-to/expose.md
-          - how-to/secure-the-gateway.md
-          - how-to/adapt-pods.md
-          - how-to/gitops.md
-          - how-to/rollouts.md
-          - how-to/analyze-a-change.md
-      - Operate:
-          - how-to/monitor.md
-          - how-to/autoscale.md
-          - how-to/node-maintenance.md
-          - how-to/share-a-cluster.md
-          - how-to/share-gpus.md
-          - how-to/troubleshooting.md
+          - lifecycle/deploy/push.md
+          - lifecycle/deploy/load-models.md
+          - lifecycle/deploy/expose.md
+          - lifecycle/deploy/secure-the-gateway.md
+          - lifecycle/deploy/adapt-pods.md
+          - lifecycle/deploy/autoscale.md
+          - lifecycle/deploy/gitops.md
+      - Retrain:
+          - lifecycle/retrain/rollouts.md
+          - lifecycle/retrain/analyze-a-change.md
+          - lifecycle/retrain/shadow.md
+      - Monitor:
+          - lifecycle/monitor/monitor.md
+          - lifecycle/monitor/log-predictions.md
+          - lifecycle/monitor/troubleshooting.md
   - Reference:
       - reference/manifest.md
       - reference/combinations.md

@@ -72,7 +72,7 @@ def _render_manifest() -> Iterator[str]:
         "This page lists every field of the custom resources. It is generated from the models in\n"
         "`operator/ensemble_operator/api`, as are the CRDs, so `kubectl explain` shows the same descriptions.\n"
         "The API server also enforces the validation rules below each table, and reports a violation with the\n"
-        "message shown. [Write a manifest](../how-to/write-a-manifest.md) has examples."
+        "message shown. [Write a manifest](../lifecycle/import/write-a-manifest.md) has examples."
     )
     for crd in crds().values():
         names, version = crd["spec"]["names"], crd["spec"]["versions"][0]
@@ -271,7 +271,7 @@ def _render_cli() -> Iterator[str]:
     yield "## Exit codes"
     yield (
         "These codes apply to `ensemblectl`, `ensemble-runtime` and the operator. Each failure also prints its cause\n"
-        "to stderr. See [Troubleshooting](../how-to/troubleshooting.md) for remedies."
+        "to stderr. See [Troubleshooting](../lifecycle/monitor/troubleshooting.md) for remedies."
     )
     yield _render_table(("Code", "Error", "Meaning"), _list_exit_codes())
 
@@ -353,7 +353,7 @@ def _render_values() -> Iterator[str]:
     yield "# Helm values reference"
     yield (
         "This page is generated from `charts/ensembles/values.yaml`. The chart rejects any value that is not listed\n"
-        "here. [Install the operator](../how-to/install.md) has examples."
+        "here. [Install the operator](../lifecycle/cluster/install.md) has examples."
     )
     yield "## Chart values"
     values = yaml.safe_load(text)

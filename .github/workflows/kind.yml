@@ -1,4 +1,4 @@
-# Runs the commands of docs/tutorials/kubernetes.md as written. The runner has Docker, kind, kubectl and Helm.
+# Runs the commands of docs/start/kubernetes.md as written. The runner has Docker, kind, kubectl and Helm.
 name: Kubernetes tutorial
 
 on:
@@ -24,7 +24,7 @@ jobs:
       # The reader leaves the port forwarding running in another terminal.
       - name: Extract the commands
         run: |
-          awk '/^```/ {keep = /console/; next} keep' docs/tutorials/kubernetes.md |
+          awk '/^```/ {keep = /console/; next} keep' docs/start/kubernetes.md |
             sed 's/^kubectl port-forward .*/& \& sleep 5/' > "$RUNNER_TEMP/tutorial.sh"
       - name: Run them
         run: bash -ex "$RUNNER_TEMP/tutorial.sh"

@@ -1,4 +1,4 @@
-"""Runs the `docker run` command of docs/how-to/containers.md, translated for Buildah."""
+"""Runs the `docker run` command of docs/lifecycle/serve/containers.md, translated for Buildah."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.doc_examples import ROOT, typed
 from support.testbed import images
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
-PAGE = "docs/how-to/containers.md"
+PAGE = "docs/lifecycle/serve/containers.md"
 USER = 1234
 """Stands for the reader, whom the image's /etc/passwd does not list."""
 

@@ -119,7 +119,7 @@ def test_trees_serve_on_autotuned_engines(workspace: Workspace, url: str, rows: 
         assert not cell["demoted_engines"], cell
 
 
-@pytest.mark.readme("docs/tutorials/tabular-blend.md")
+@pytest.mark.readme("docs/recipes/tabular-blend.md")
 @pytest.mark.parametrize("rows_per_request", [1, 16, 256])  # each size may have another engine
 def test_predict_saves_the_mean_of_the_libraries(
     workspace: Workspace, url: str, expected: np.ndarray, rows_per_request: int, tmp_path: Path

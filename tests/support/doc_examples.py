@@ -25,13 +25,13 @@ CHECKED_IN = {
 }
 """The test file that runs or parses the console commands of each program."""
 
-FIRST_TUTORIAL = "docs/tutorials/first-ensemble.md"
-KIND_TUTORIAL = "docs/tutorials/kubernetes.md"
-HUB_TUTORIAL = "docs/tutorials/hugging-face.md"
-BLEND_TUTORIAL = "docs/tutorials/tabular-blend.md"
-NNUNET_TUTORIAL = "docs/tutorials/nnunet.md"
-AUTOGLUON_TUTORIAL = "docs/tutorials/autogluon.md"
-SAVE_TUTORIAL = "docs/tutorials/save.md"
+FIRST_TUTORIAL = "docs/start/first-ensemble.md"
+KIND_TUTORIAL = "docs/start/kubernetes.md"
+HUB_TUTORIAL = "docs/recipes/hugging-face.md"
+BLEND_TUTORIAL = "docs/recipes/tabular-blend.md"
+NNUNET_TUTORIAL = "docs/recipes/nnunet.md"
+AUTOGLUON_TUTORIAL = "docs/recipes/autogluon.md"
+SAVE_TUTORIAL = "docs/recipes/tables.md"
 TUTORIALS = (
     FIRST_TUTORIAL,
     SAVE_TUTORIAL,

@@ -30,6 +30,6 @@ def extract_release(commit: str, folder: Path) -> Path:
 
 def read_upgrade_command() -> list[str]:
     """Return the arguments of `helm` in the upgrade guide, with the chart's absolute path."""
-    lines = (ROOT / "docs" / "how-to" / "upgrade.md").read_text().splitlines()
+    lines = (ROOT / "docs" / "lifecycle/cluster/upgrade.md").read_text().splitlines()
     command = next(line for line in lines if line.startswith("helm upgrade"))
     return [str(ROOT / word) if word.startswith("charts/") else word for word in command.split()[1:]]

@@ -16,7 +16,9 @@ each_build = pytest.mark.parametrize("build", BUILDS, ids=lambda build: build.im
 
 @each_build
 def test_documented_matrix_matches_the_build_and_its_lock_file(build: CudaBuild) -> None:
-    section = (ROOT / "docs/how-to/gpus.md").read_text().partition("## Support matrix")[2].partition("\n## ")[0]
+    section = (
+        (ROOT / "docs/lifecycle/cluster/gpus.md").read_text().partition("## Support matrix")[2].partition("\n## ")[0]
+    )
     rows = [line.strip("|\n").split("|") for line in section.splitlines() if line.startswith("|")]
     column = {row[0].strip(): row[1 + BUILDS.index(build)].strip() for row in rows}
     pins = wheels.read_pins(f"runtime-{build.image}")

@@ -121,7 +121,7 @@ def explain_unsupported_system() -> str | None:
     if system == "linux":
         return None
     name = {"darwin": "macOS", "win32": "Windows"}.get(system, system)
-    return f"{name} is not supported; serve on Linux, or in a container as in docs/how-to/containers.md"
+    return f"{name} is not supported; serve on Linux, or in a container as in docs/lifecycle/serve/containers.md"
 
 
 @dataclass(frozen=True, slots=True)

@@ -317,7 +317,11 @@ def test_exempt_commands_appear_in_docs() -> None:
     assert all(any(command.startswith(prefix) for command in commands) for prefix in TYPED_ELSEWHERE)
 
 
-SLOW_PAGES = {"docs/how-to/cascades.md", "docs/how-to/evaluate.md", "docs/how-to/text.md"}
+SLOW_PAGES = {
+    "docs/lifecycle/optimize/cascades.md",
+    "docs/lifecycle/verify/evaluate.md",
+    "docs/lifecycle/import/text.md",
+}
 PAGE_CASES = [
     pytest.param(page, marks=pytest.mark.slow if page in SLOW_PAGES else pytest.mark.extended)
     for page in sorted({command.page for command in MINE})

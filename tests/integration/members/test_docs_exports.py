@@ -37,5 +37,5 @@ def test_documented_expression_exports_model(kind: str, suffix: str, code: str, 
 
 def test_every_format_is_documented() -> None:
     listed = {name for row in TABLE.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[1])}
-    assert listed == {kind.value for kind in ModelFormat} - {"Tokenizer"}  # see docs/how-to/text.md
+    assert listed == {kind.value for kind in ModelFormat} - {"Tokenizer"}  # see docs/lifecycle/import/text.md
     assert {kind for kind, *_ in ROWS} == {kind for kind, *_ in MADE} | NOT_RUN.keys()

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from support.doc_examples import SAVE_TUTORIAL, blocks
 
-BATCH_PAGES = ("README.md", SAVE_TUTORIAL, "docs/how-to/score-a-dataset.md", "docs/reference/python-api.md")
+BATCH_PAGES = ("README.md", SAVE_TUTORIAL, "docs/lifecycle/serve/score-a-dataset.md", "docs/reference/python-api.md")
 """Their programs need models and a dataset, and no server."""
 
 

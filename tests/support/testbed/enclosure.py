@@ -74,7 +74,7 @@ def check() -> int:
         wanted.append("apt-get install python3-venv")
     if found := [*wanted, *lacking()]:
         print("this machine cannot bring real nodes up yet:", *(f"  {line}" for line in found), sep="\n")
-        print("any cluster will do instead: see docs/how-to/install.md")
+        print("any cluster will do instead: see docs/lifecycle/cluster/install.md")
     return len(found[:1])
 
 

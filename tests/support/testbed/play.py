@@ -56,7 +56,7 @@ def main(mode: str) -> int:
 def _serve(quick_start: QuickStart, console: Console) -> None:
     _log_step("train the members of the digits example, unless they exist", 3)
     quick_start.train()
-    _log_step("follow docs/tutorials/kubernetes.md", 4)
+    _log_step("follow docs/start/kubernetes.md", 4)
     quick_start.follow(lambda line, said: print(f"\n$ {line}\n{said}", end="", flush=True))
     held_out = quick_start.held_out()
     answers, expected = quick_start.ask(held_out), quick_start.compute(held_out)

@@ -1,4 +1,4 @@
-"""Runs the kubectl and ensemblectl commands of docs/tutorials/kubernetes.md verbatim, on real nodes."""
+"""Runs the kubectl and ensemblectl commands of docs/start/kubernetes.md verbatim, on real nodes."""
 
 from __future__ import annotations
 

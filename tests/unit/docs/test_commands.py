@@ -117,7 +117,9 @@ def test_pages_install_the_extras_that_their_pushes_need() -> None:
     """The tests have all extras, so running a page's commands would not reveal a missing one."""
     extra_by_argument = {"s3://": "s3", "gs://": "gcs", "az://": "azure", "oci://": "oci", "--build-image": "oci"}
     pushes = [command for command in COMMANDS if command.text.startswith("ensemblectl push")]
-    pushes_from_scratch = [push for push in pushes if push.page.startswith(("README.md", "docs/tutorials/"))]
+    pushes_from_scratch = [
+        push for push in pushes if push.page.startswith(("README.md", "docs/start/", "docs/recipes/"))
+    ]
     assert pushes_from_scratch
 
     for push in pushes_from_scratch:

@@ -33,7 +33,7 @@ def test_set_version_updates_every_copy(checkout: Path) -> None:
     old = RELEASE["read_version"](checkout)
     RELEASE["set_version"]("31.4.15", checkout)
     assert RELEASE["read_version"](checkout) == "31.4.15"
-    names = ("README.md", "charts/ensembles/Chart.yaml", "docs/tutorials/kubernetes.md", "examples/kubernetes/pvc.yaml")
+    names = ("README.md", "charts/ensembles/Chart.yaml", "docs/start/kubernetes.md", "examples/kubernetes/pvc.yaml")
     for name in names:
         assert "31.4.15" in (checkout / name).read_text() and old not in (checkout / name).read_text()
 

@@ -15,7 +15,7 @@ from support.doc_examples import ROOT
 
 
 def test_the_example_finds_the_highest_score_of_any_clip(tmp_path: Path) -> None:
-    page = (ROOT / "docs/how-to/transforms.md").read_text()
+    page = (ROOT / "docs/lifecycle/extend/transforms.md").read_text()
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
     (tmp_path / "clips.py").write_text(blocks["python"])
     spec = load_manifest(blocks["yaml"], folder=str(tmp_path)).ensemble.spec

@@ -108,7 +108,7 @@ def list_fallbacks(messages: str) -> list[str]:
 
 
 @pytest.mark.extended
-@pytest.mark.readme("docs/tutorials/autogluon.md")
+@pytest.mark.readme("docs/recipes/autogluon.md")
 def test_stacked_multiclass_predictor_matches_autogluon(tmp_path: Path) -> None:
     workspace = Workspace(tmp_path, provide_predictor("multiclass"))
     spec, messages = workspace.init("--model", "WeightedEnsemble_L3")

@@ -61,7 +61,7 @@ def expected() -> Path:
 
 
 @pytest.mark.extended
-@pytest.mark.readme("docs/tutorials/nnunet.md")
+@pytest.mark.readme("docs/recipes/nnunet.md")
 @pytest.mark.parametrize("encode", [bytes, gzip.decompress], ids=["nii.gz", "nii"])
 def test_served_masks_equal_those_of_nnunetv2_predict(url: str, expected: Path, encode: Callable) -> None:
     is_equal = []

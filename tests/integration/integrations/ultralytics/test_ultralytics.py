@@ -74,7 +74,7 @@ def empty_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.readme("docs/how-to/yolo.md")
+@pytest.mark.readme("docs/lifecycle/import/yolo.md")
 def test_served_folds_match_ultralytics(tmp_path: Path) -> None:
     folds = provide_folds()
     generate_spec(tmp_path, *(folds / file for file in FOLDS))
