@@ -156,6 +156,10 @@ reference: crds ## Generate the CRDs and the reference pages
 docs: $(DEV_READY) ## Build the documentation site into build/site
 	$(BIN)/mkdocs build --strict
 
+.PHONY: docs-outputs
+docs-outputs: $(DEV_READY) ## Run the manual's examples, and write their outputs into its pages: [PAGES=docs/recipes/tables.md]
+	PYTHONPATH=tests $(BIN)/python -m support.manual.capture $(PAGES)
+
 release: $(DEV_READY) ## Build the wheel, sdist, chart, install.yaml and SBOMs into dist/ (REGISTRY=ghcr.io/OWNER)
 	$(BIN)/python tools/release.py --registry "$(REGISTRY)" $(if $(TAG),--tag "$(TAG)")
 
@@ -214,6 +218,10 @@ bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and 
 .PHONY: bench-saved
 bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same functions and models behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.saved $(ARGS)
+
+.PHONY: bench-saved-optimized
+bench-saved-optimized: $(DEV_READY) ## Three saved image classifiers after `optimize`, compared with mosec in FP32: IMAGES=FOLDER (ARGS=--prepare only optimizes and profiles them)
+	$(BIN)/python -m benchmarks.workloads.saved_optimized $(ARGS)
 
 .PHONY: bench-breadth
 bench-breadth: $(DEV_READY) ## Twelve ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)

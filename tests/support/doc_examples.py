@@ -45,6 +45,7 @@ INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+_OUTPUT_MARKER = re.compile(r"<!-- output: (.+) -->")
 _SPAN = re.compile(r"(?<!`)`([^`]+)`(?!`)")
 PROGRAMS = ("ensemblectl", "ensemble-runtime", "helm", "kubectl", "make", "pip", "python")
 """Inline code that starts with one of these programs counts as a command."""
@@ -59,6 +60,8 @@ class Block:
     line: int
     language: str
     text: str
+    output_of: str | None = None
+    """For a captured output, a fragment of the command; see `support.manual`."""
 
     def __str__(self) -> str:
         return f"{self.page}:{self.line}"
@@ -94,20 +97,24 @@ class Command:
 
 
 def blocks(*languages: str) -> list[Block]:
-    """Return the code blocks of all pages in these languages."""
-    return [block for page in PAGES for block in _blocks(page) if block.language in languages]
+    """Return the code blocks of all pages in these languages, without captured outputs."""
+    in_language = [block for page in PAGES for block in read_blocks(page) if block.language in languages]
+    return [block for block in in_language if block.output_of is None]
 
 
-def _blocks(page: Path) -> Iterator[Block]:
+def read_blocks(page: Path, root: Path = ROOT) -> Iterator[Block]:
+    """Yield all fenced blocks of a page."""
     text = page.read_text()
     for found in _BLOCK.finditer(text):
         line = text.count("\n", 0, found.start()) + 2
-        yield Block(str(page.relative_to(ROOT)), line, found[1], found[2])
+        line_above = text[: found.start()].rstrip().rpartition("\n")[2]
+        marker = _OUTPUT_MARKER.fullmatch(line_above)
+        yield Block(str(page.relative_to(root)), line, found[1], found[2], marker[1] if marker else None)
 
 
 def typed(language: str = "console") -> list[Command]:
     """Return the commands of all blocks in a language."""
-    found = [Command(str(block), text) for block in blocks(language) for text in _commands(block.text)]
+    found = [Command(str(block), text) for block in blocks(language) for text in split_commands(block.text)]
     return [command for command in found if command.program]
 
 
@@ -116,7 +123,8 @@ def tutorial_commands(page: str) -> list[Command]:
     return [command for command in typed() if command.page == page and not command.text.startswith(INSTALLATION)]
 
 
-def _commands(text: str) -> Iterator[str]:
+def split_commands(text: str) -> Iterator[str]:
+    """Yield the commands of a block."""
     lines = text.splitlines()
     prompted = any(line.startswith("$ ") for line in lines)
     command = ""

@@ -39,6 +39,7 @@ from support.doc_examples import (
     typed,
 )
 from support.language_models import write_repository
+from support.manual.capture import find_scenarios
 from support.nnunet.folders import ONE_THREAD, provide_nnunet
 from support.nnunet.volumes import decode_volume
 
@@ -60,7 +61,7 @@ MINE = [
     command
     for command in typed()
     if CHECKED_IN.get(command.program) == f"tests/integration/cli/{Path(__file__).name}"
-    and command.page not in TUTORIALS
+    and command.page not in (*TUTORIALS, *find_scenarios())
     and not " ".join(command.words).startswith(tuple(TYPED_ELSEWHERE))
 ]
 

@@ -13,6 +13,7 @@ from ensemble_runtime.__main__ import _build_parser
 from ensemblectl.cli import kubectl, main
 from support.doc_examples import CHECKED_IN, PAGES, ROOT, TUTORIALS, Command, mentioned, typed
 from support.installations import list_requirements
+from support.manual.capture import find_scenarios
 
 NOT_RUN = {
     "docker": "needs a Docker daemon; tests/cluster/machines builds and runs the images of the same files",
@@ -33,8 +34,9 @@ def of(*programs: str) -> list[Any]:
 
 
 def test_every_program_is_checked_or_exempt() -> None:
-    """The tutorials have tests of their own, which run every command."""
-    assert {command.program for command in typed() if command.page not in TUTORIALS} <= {*NOT_RUN, *CHECKED_IN}
+    """Tutorials and pages with scenarios have tests of their own, which run their commands."""
+    followed = {*TUTORIALS, *find_scenarios()}
+    assert {command.program for command in typed() if command.page not in followed} <= {*NOT_RUN, *CHECKED_IN}
     assert not [file for file in CHECKED_IN.values() if not (ROOT / file).exists()]
 
 
