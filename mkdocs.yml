@@ -11,10 +11,11 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
 
+extra_css: [site.css]
 plugins: [search]
 
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight: {pygments_lang_class: true}
   - pymdownx.superfences
   - toc: {permalink: true}
 
@@ -27,10 +28,16 @@ validation:
 nav:
   - Home: index.md
   - Start:
+      - start/install.md
+      - start/concepts.md
+      - start/save-or-init.md
       - start/first-ensemble.md
       - start/kubernetes.md
   - Recipes:
       - recipes/tables.md
+      - recipes/photos.md
+      - recipes/texts.md
+      - recipes/stages.md
       - recipes/tabular-blend.md
       - recipes/hugging-face.md
       - recipes/nnunet.md
@@ -91,6 +98,7 @@ nav:
           - lifecycle/deploy/autoscale.md
           - lifecycle/deploy/gitops.md
       - Retrain:
+          - lifecycle/retrain/retrain.md
           - lifecycle/retrain/rollouts.md
           - lifecycle/retrain/analyze-a-change.md
           - lifecycle/retrain/shadow.md
@@ -98,6 +106,7 @@ nav:
           - lifecycle/monitor/monitor.md
           - lifecycle/monitor/log-predictions.md
           - lifecycle/monitor/troubleshooting.md
+          - lifecycle/monitor/troubleshoot-save.md
   - Reference:
       - reference/manifest.md
       - reference/combinations.md

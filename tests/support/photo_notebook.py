@@ -1,4 +1,4 @@
-"""The README's example of `save` as a script, with a package that pandas imports lazily and one from a local wheel.
+"""A script that saves two photo classifiers, with a package that pandas imports lazily and one from a local wheel.
 
 It leaves the saved folder's files in the working directory, with records.json and expected.json for other photos.
 """

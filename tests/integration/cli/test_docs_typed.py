@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -22,26 +21,14 @@ import sklearn
 from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
-from support.autogluon_predictors import provide_autogluon
 from support.doc_examples import (
-    AUTOGLUON_TUTORIAL,
-    BLEND_TUTORIAL,
     CHECKED_IN,
-    FIRST_TUTORIAL,
-    HUB_TUTORIAL,
-    NNUNET_TUTORIAL,
-    ROOT,
-    SAVE_TUTORIAL,
     TUTORIALS,
     Command,
-    blocks,
-    tutorial_commands,
     typed,
 )
 from support.language_models import write_repository
 from support.manual.capture import find_scenarios
-from support.nnunet.folders import ONE_THREAD, provide_nnunet
-from support.nnunet.volumes import decode_volume
 
 pytestmark = pytest.mark.timeout(900)
 TIMEOUT_SECONDS = 300.0
@@ -105,10 +92,6 @@ class Terminal:
             self._port = str(probe.getsockname()[1])
         self._server: subprocess.Popen[str] | None = None
 
-    def activate(self, programs: Path) -> None:
-        """Use the commands of another environment, given its `bin` folder."""
-        self._environment["PATH"] = f"{programs}{os.pathsep}{self._environment['PATH']}"
-
     def type(self, command: Command) -> str:
         """Run a documented command and return its output."""
         if command.words[1] == "up":
@@ -122,19 +105,6 @@ class Terminal:
             if data in command.words:
                 self.serve("ensemble-runtime", "serve", self._configuration(self.folder / model))
         return self.run(command.text.replace(PORT, self._port))
-
-    def follow(self, page: str) -> dict[str, str]:
-        """Run a tutorial from the root of an empty clone, and return each command's output."""
-        root, printed = self.folder, {}
-        (root / "examples").symlink_to(ROOT / "examples")
-        for command in tutorial_commands(page):
-            if command.program == "cd":  # each terminal starts in the root
-                self.folder = root / command.words[1]
-            elif command.words[1] == "up":
-                self.serve(*command.words, "--port", self._port)
-            else:
-                printed[command.text] = self.run(command.text.replace(PORT, self._port))
-        return printed
 
     def run(self, text: str) -> str:
         """Run a shell command line and return its output."""
@@ -223,94 +193,6 @@ def terminal(tmp_path: Path, recurrent_models: ModuleType) -> Iterator[Terminal]
         yield opened
     finally:
         opened.stop()
-
-
-@pytest.fixture
-def empty_terminal(tmp_path: Path) -> Iterator[Terminal]:
-    (tmp_path / "clone").mkdir()
-    opened = Terminal(tmp_path / "clone")
-    try:
-        yield opened
-    finally:
-        opened.stop()
-
-
-def find_output(printed: dict[str, str], fragment: str) -> str:
-    (output,) = (output for command, output in printed.items() if fragment in command)
-    return output
-
-
-@pytest.mark.slow
-def test_first_tutorial(empty_terminal: Terminal) -> None:
-    printed = empty_terminal.follow(FIRST_TUTORIAL)
-    outputs = {output["name"]: output["data"] for output in json.loads(find_output(printed, "curl"))["outputs"]}
-    assert outputs["probabilities"][0] > 0.95
-    assert {"probabilities@forest", "disagreement.variance"} <= outputs.keys()
-    predicted = np.load(empty_terminal.folder / "predictions.npz")["probabilities"].argmax(axis=1)
-    assert (predicted == np.load(empty_terminal.folder / "held-out.npz")["digit"]).mean() > 0.95
-    assert "bottleneck" in find_output(printed, "ensemblectl plan")
-    assert "<svg" in (empty_terminal.folder / "evaluation.html").read_text()
-
-
-@pytest.mark.slow
-def test_save_tutorial(empty_terminal: Terminal) -> None:
-    cells = [block.text for block in blocks("python") if block.page == SAVE_TUTORIAL]
-    (request,) = (command for command in tutorial_commands(SAVE_TUTORIAL) if command.program == "curl")
-    records = json.loads(request.words[-1])["instances"]
-    cells.append(f"frame = type(patients)({records!r}, dtype=float)")
-    cells.append("mean = 0.4 * trees.predict(engineer(frame)) + 0.6 * linear.predict(engineer(frame))")
-    cells.append("print(*assess(mean, frame)['estimate'])")
-    (empty_terminal.folder / "notebook.py").write_text("\n".join(cells))
-    expected = float(empty_terminal.run("python notebook.py"))
-
-    (served,) = json.loads(find_output(empty_terminal.follow(SAVE_TUTORIAL), "curl"))["predictions"]
-    assert served == {"estimate": pytest.approx(expected), "risk": "high" if expected > 200 else "low"}
-
-
-@pytest.mark.slow
-def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
-    printed = empty_terminal.follow(BLEND_TUTORIAL)
-    assert float(find_output(printed, "python -c")) < 1e-6
-    assert {"xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
-    (command,) = (command for command in printed if "evaluate" in command)
-    report = json.loads(empty_terminal.run(f"{command} -o json"))
-    assert report["ensemble"]["score"] > max(member["score"] for member in report["members"]) + 0.004
-
-
-@pytest.mark.slow
-def test_autogluon_tutorial(empty_terminal: Terminal) -> None:
-    empty_terminal.activate(provide_autogluon())
-    printed = empty_terminal.follow(AUTOGLUON_TUTORIAL)
-    assert re.search(r"(\d+) of \1 members match AutoGluon", find_output(printed, "ensemblectl verify"))
-    assert "accuracy" in find_output(printed, "evaluate")
-    assert len((empty_terminal.folder / "predictions.csv").read_text().splitlines()) == 301
-
-
-@pytest.mark.hub
-def test_hugging_face_tutorial(empty_terminal: Terminal) -> None:
-    printed = empty_terminal.follow(HUB_TUTORIAL)
-    assert re.search(r"china\.jpg.*(palace|monastery|stupa).*flower\.jpg", find_output(printed, "--data photos/"), re.S)
-    rows = re.findall(r"NEGATIVE (\S+), POSITIVE (\S+)", find_output(printed, "--data reviews.csv"))
-    np.testing.assert_allclose(np.array(rows, float), [[0, 1], [1, 0]], atol=0.01)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_nnunet_tutorial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in ONE_THREAD.items():
-        monkeypatch.setenv(name, value)
-    (tmp_path / "clone").mkdir()
-    opened = Terminal(tmp_path / "clone", provide_nnunet())
-    try:
-        printed = opened.follow(NNUNET_TUTORIAL)
-    finally:
-        opened.stop()
-    requested = decode_volume((opened.folder / "mask.nii.gz").read_bytes()).voxels
-    scored = decode_volume((opened.folder / "masks" / "scan_0.nii.gz").read_bytes()).voxels
-    assert set(np.unique(requested)) == {0, 1, 2}
-    assert np.mean(requested == scored) >= 0.9999
-    assert "nnUNetPredictor" in find_output(printed, "verify")
-    assert "Dice against labels" in find_output(printed, "--labels")
 
 
 def test_exempt_commands_appear_in_docs() -> None:

@@ -1,4 +1,4 @@
-"""`push --build-image` builds real images for the README's example, and runs its stored check inside them."""
+"""`push --build-image` builds real images for a saved photo ensemble, and runs its stored check inside them."""
 
 from __future__ import annotations
 

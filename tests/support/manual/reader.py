@@ -117,7 +117,7 @@ class Reader:
         self.stop()
         command, is_up = re.subn(r"^ensemblectl up ", f"ensemblectl up --port {self.port} ", command)
         self.server = Screen([*_SHELL, f"exec {self._translate(command)}"], self.folder, self.environment)
-        if is_up:
+        if is_up and "2>" not in command:  # its last message follows readiness
             self.server.wait_for("Ctrl-C")
         probe = ["curl", "--silent", "--fail", f"http://127.0.0.1:{self.port}/v2/health/ready"]
         self.server.wait_until(lambda: subprocess.run(probe, capture_output=True).returncode == 0)

@@ -34,7 +34,7 @@ def test_kubectl_output_has_the_columns_of_the_crd() -> None:
     (version,) = yaml.load(file.read_text(), yaml.CSafeLoader)["spec"]["versions"]
     columns = [column["name"].upper() for column in version["additionalPrinterColumns"] if "priority" not in column]
 
-    (header,) = re.findall(r"^\$ kubectl get inferenceensembles\n(.+)", README, re.MULTILINE)
+    (header,) = re.findall(r"^NAME .+", README, re.MULTILINE)
     assert header.split() == ["NAME", *columns]
 
 

@@ -1,0 +1,154 @@
+"""Follows the pages about `save`, and compares their responses with the notebook's own objects."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from typing import Any
+
+import numpy as np
+import pytest
+
+from support.environments import UV
+from support.main_job import run
+from support.manual.pages import CAPTURE_LOG, Page
+from support.manual.reader import Reader, find_output
+from support.wheels import build_wheel
+
+pytestmark = pytest.mark.timeout(1800)
+
+
+def install(reader: Reader, page: Page) -> None:
+    """For a capture, run the page's installation with a wheel, in an empty environment. That needs a network."""
+    if CAPTURE_LOG not in os.environ:
+        return
+    environment = reader.folder.parent / "venv"
+    wheel = build_wheel(reader.folder.parent)
+    command = page.find("pip install").text.replace("'.[", f"'{wheel}[")
+    run(UV, "venv", "--no-project", "--python", sys.executable, environment)
+    run(UV, *shlex.split(command, comments=True), "--python", environment, cwd=reader.folder)
+
+    reader.activate(environment / "bin")
+    reader.environment.pop("PYTHONPATH", None)
+    reader.replacements[str(environment)] = "/home/you/project/.venv"
+    assert str(environment) in reader.run_cell("import ensemblectl; print(ensemblectl.__file__)")
+
+
+def compute(reader: Reader, expression: str) -> Any:
+    """Return the values of an array or a tensor in the notebook."""
+    return json.loads(reader.run_cell(f"print(({expression}).tolist())"))
+
+
+def read_records(page: Page) -> list[Any]:
+    """Return the records of the page's first request."""
+    words = shlex.split(page.find("curl").text)
+    return json.loads(words[words.index("--json") + 1])["instances"]
+
+
+def read_predictions(response: str) -> list[Any]:
+    return json.loads(response)["predictions"]
+
+
+@pytest.mark.slow
+def test_installation(reader: Reader) -> None:
+    page = Page("docs/start/install.md")
+    install(reader, page)
+
+    assert "Python" in reader.type(page.find("doctor"))
+
+
+@pytest.mark.slow
+def test_readme_without_a_cluster(reader: Reader) -> None:
+    """The page's outputs come from the scenario that has a cluster."""
+    page = Page("README.md")
+    install(reader, page)
+    reader.run_cell(page.find("ensemblectl.save").text)
+    reader.serve("ensemblectl up iris/ensemble.yaml")
+    served = read_predictions(reader.run(page.find("curl").text))
+
+    reader.run_cell(f"import pandas; frame = pandas.DataFrame({read_records(page)})")
+    expected = compute(reader, "(lgb.predict_proba(frame) + xgb.predict_proba(frame)) / 2")
+    np.testing.assert_allclose(served, expected, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_tables(reader: Reader) -> None:
+    page = Page("docs/recipes/tables.md")
+    install(reader, page)
+    outputs = reader.follow(page)
+
+    reader.run_cell(f"import pandas; rows = engineer(pandas.DataFrame({read_records(page)}, dtype=float))")
+    (expected,) = compute(reader, "np.exp(0.4 * trees.predict(rows) + 0.6 * linear.predict(rows))")
+    (served,) = read_predictions(find_output(outputs, '"bp": null'))
+    assert served == {"estimate": pytest.approx(expected), "risk": "high" if expected > 200 else "low"}
+    assert "age" in json.loads(find_output(outputs, '"old"'))["error"]
+
+
+@pytest.mark.hub
+def test_photos(reader: Reader) -> None:
+    page = Page("docs/recipes/photos.md")
+    install(reader, page)
+    outputs = reader.follow(page)
+
+    reader.run_cell("import torch; views = torch.from_numpy(make_views(photos[0]))")
+    expected = compute(reader, "torch.cat([small(views), large(views)]).softmax(1).mean(0).topk(3).values")
+    labels, scores = (json.loads(line)["data"] for line in find_output(outputs, "curl").splitlines())
+    assert "2 ONNX" in find_output(outputs, "ensemblectl.save")
+    assert "palace" in labels
+    assert scores == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.hub
+def test_texts(reader: Reader) -> None:
+    page = Page("docs/recipes/texts.md")
+    install(reader, page)
+    served = read_predictions(find_output(reader.follow(page), "curl"))
+
+    assert [result["sentiment"] for result in served] == ["positive", "negative"]
+    for record, result in zip(read_records(page), served, strict=True):
+        bert = compute(reader, f"bert(**tokenize({record})).logits.softmax(1)[0, 1]")
+        tfidf = compute(reader, f"tfidf.predict_proba(select_text({record}))[0, 1]")
+        assert result["score"] == pytest.approx(0.75 * bert + 0.25 * tfidf, abs=1e-4)
+
+
+@pytest.mark.slow
+def test_stages_and_loops(reader: Reader) -> None:
+    page = Page("docs/recipes/stages.md")
+    install(reader, page)
+    outputs = reader.follow(page)
+
+    assert "matches plain Python" in find_output(outputs, 'save("stack"')
+    assert compute(reader, "np.array(series)") == pytest.approx(np.sin(np.arange(10) / 2), abs=0.05)
+
+
+@pytest.mark.slow
+def test_retraining(reader: Reader) -> None:
+    page = Page("docs/lifecycle/retrain/retrain.md")
+    log = reader.folder / "server.log"
+    install(reader, page)
+    reader.type(page.find("def train"))
+    reader.type(page.find("--watch"))
+    before = read_predictions(reader.type(page.find("curl")))
+
+    reader.type(page.find("train(", 1))
+    reader.server.wait_until(lambda: log.read_text().count("is serving") == 2)
+    reader.type(page.find("grep"))
+    after = read_predictions(reader.type(page.find("curl", 1)))
+    assert after != pytest.approx(before, abs=0.1)
+
+    reader.type(page.find("train(", 2))
+    reader.server.wait_until(lambda: "not applied" in log.read_text())
+    assert "restart" in reader.type(page.find("grep", 1))
+    assert read_predictions(reader.run(page.find("curl").text)) == pytest.approx(after)
+
+
+@pytest.mark.slow
+def test_troubleshooting(reader: Reader) -> None:
+    outputs = reader.follow(Page("docs/lifecycle/monitor/troubleshoot-save.md"))
+
+    reasons = {"center": "other", "look_up": "index", "jitter": "random", "drop_target": "fails", "scale": "pickled"}
+    for function, reason in reasons.items():
+        assert reason in find_output(outputs, f"try_saving({function})")
+    assert not (reader.folder / "trial").exists()
