@@ -178,7 +178,7 @@ def train_network_and_linear(table: pd.DataFrame, labels: NDArray[Any]) -> Membe
     return {"network": (network, breadth_network.select_numbers), "linear": linear}
 
 
-_STACK = ensemble.StackingRegressor(
+STACK = ensemble.StackingRegressor(
     [
         ("forest", ensemble.RandomForestRegressor()),
         ("boosting", ensemble.HistGradientBoostingRegressor()),
@@ -199,7 +199,7 @@ WORKLOADS = (
         "a stack of a forest, histogram boosting and a ridge",
         "save",
         generate_amounts,
-        pipelines_of(stack=_STACK),
+        pipelines_of(stack=STACK),
     ),
     Workload(
         "forest-linear",

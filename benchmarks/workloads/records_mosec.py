@@ -92,7 +92,7 @@ class Blend(Worker):
         numbers = np.array([self._get_numbers(record) for record in records], np.float64)
         columns = dict(zip(self._number_names, numbers.T, strict=True))
         for name, dtype in self._types.items():
-            columns[name] = pd.Categorical([record[name] for record in records], dtype=dtype)
+            columns[name] = pd.array([record[name] for record in records], dtype=dtype)
         return pd.DataFrame(columns)
 
     def _build_array(self, records: list[Record]) -> np.ndarray:

@@ -1,13 +1,13 @@
 """Ensembles from `ensemblectl.save`, compared with the same functions and models behind mosec.
 
-`ONLY=photos` or `ONLY=blend` selects one ensemble.
+`ONLY=NAME` selects one ensemble: photos, folds, blend or stack.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from importlib.resources import files
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+from sklearn.base import clone
 
 import ensemblectl
 from benchmarks.harness.common import Effort, Report, cores, main, progress
@@ -22,11 +23,12 @@ from benchmarks.harness.load import Target
 from benchmarks.harness.peer import install_mosec
 from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port, start_up, wait_until_tuned
-from benchmarks.workloads import records, records_models
+from benchmarks.workloads import breadth, breadth_models, records, records_models
 from benchmarks.workloads import saved_functions as functions
 
 COLUMNS = 40
 SAMPLE_ROWS = 200
+FOREST_TREES = 200
 HEADER = ("ensemble", *records.HEADER[2:])
 
 
@@ -39,6 +41,7 @@ class Saved:
     requests: Target
     """Without a URL."""
     peer_settings: Mapping[str, str]
+    peer_module: str = "saved_mosec"
 
 
 @dataclass(frozen=True)
@@ -63,23 +66,54 @@ def save_photos(folder: Path) -> Saved:
     return Saved(report.manifest, "/v1/models/photos:predict", requests, {})
 
 
-def save_blend(folder: Path) -> Saved:
-    """Save the blend of records.py, with a pandas function before it."""
+def save_boosters(
+    folder: Path, libraries: Iterable[str], preprocess: Callable[[pd.DataFrame], pd.DataFrame], table: pd.DataFrame
+) -> Saved:
+    """Save the folds of records.py between two functions."""
     paths = []
-    for library in records_models.SUFFIXES:
+    for library in libraries:
         paths += records_models.provide_folds(library, COLUMNS)
-    members = {path.stem: (functions.load_booster(path), functions.engineer) for path in paths}
-    sample: pd.DataFrame = records_models.generate_table(COLUMNS)[0][:SAMPLE_ROWS]
-    combine = functions.blend_records
-    report = ensemblectl.save(folder / "blend", members, combine, data=sample, batched=True, verify=False)
+    members = {path.stem: (functions.load_booster(path), preprocess) for path in paths}
+    sample = table[:SAMPLE_ROWS]
+    report = ensemblectl.save(folder, members, functions.blend_records, data=sample, batched=True, verify=False)
+
     tables = records_models.provide_folder(COLUMNS)
-    settings = {"MODELS": os.pathsep.join(map(str, paths)), "COLUMNS_FILE": str(tables / "columns.json")}
-    return Saved(report.manifest, "/v1/models/blend:predict", records.build_requests("", tables, 1), settings)
+    settings = {
+        "MODELS": os.pathsep.join(map(str, paths)),
+        "COLUMNS_FILE": str(tables / "columns.json"),
+        "PREPROCESS": preprocess.__name__,
+    }
+    return Saved(report.manifest, f"/v1/models/{folder.name}:predict", records.build_requests("", tables, 1), settings)
+
+
+def save_folds(folder: Path) -> Saved:
+    """Save the LightGBM folds, with a function that gets the categories as strings."""
+    table, _ = records_models.generate_table(COLUMNS)
+    table = table.astype(dict.fromkeys(functions.CATEGORIES, "str"))
+    return save_boosters(folder / "folds", ["LightGBM"], functions.clean_and_cast, table)
+
+
+def save_blend(folder: Path) -> Saved:
+    """Save the folds of all three libraries."""
+    table, _ = records_models.generate_table(COLUMNS)
+    return save_boosters(folder / "blend", records_models.SUFFIXES, functions.engineer, table)
+
+
+def save_stack(folder: Path) -> Saved:
+    """Save the stack of breadth.py, with a larger forest."""
+    stack = clone(breadth_models.STACK).set_params(forest__n_estimators=FOREST_TREES)
+    train = breadth_models.pipelines_of(stack=stack)
+    workload = breadth_models.Workload("stack", "a stack", "save", breadth_models.generate_amounts, train)
+    case = breadth.provide_case(workload, folder)
+    settings = {"ENSEMBLE": str(case.pickled)}
+    return Saved(case.manifest, "/v1/models/stack:predict", case.requests, settings, peer_module="breadth_mosec")
 
 
 WORKLOADS = (
     Workload("photos", save_photos, connections=8, peer_batches=(2, 4), time_factor=5),
-    Workload("blend", save_blend, connections=64, peer_batches=(32,), time_factor=1),
+    Workload("folds", save_folds, connections=64, peer_batches=(32, 64), time_factor=1),
+    Workload("blend", save_blend, connections=64, peer_batches=(32, 64), time_factor=1),
+    Workload("stack", save_stack, connections=64, peer_batches=(32, 64), time_factor=1),
 )
 
 
@@ -101,7 +135,7 @@ def serve_with_mosec(saved: Saved, batch: int, installation: Mapping[str, str]) 
     settings = {"PROCESSES": str(len(cores())), "BATCH": str(batch), **installation, **saved.peer_settings}
     settings |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     port = free_port()
-    arguments = ["-m", "benchmarks.workloads.saved_mosec", "--address", "127.0.0.1", "--port", str(port)]
+    arguments = ["-m", f"benchmarks.workloads.{saved.peer_module}", "--address", "127.0.0.1", "--port", str(port)]
     arguments += ["--log-level", "error", "--timeout", "60000"]
     with closing(Server(arguments, settings)) as server:
         target = replace(saved.requests, url=f"http://127.0.0.1:{port}/predict")
@@ -137,7 +171,7 @@ def measure_saved(effort: Effort) -> Report:
     only = os.environ.get("ONLY")
     workloads = [workload for workload in WORKLOADS if not only or workload.name == only]
     if not workloads:
-        raise RuntimeError(f"ONLY: got {only!r}, expected photos or blend")
+        raise RuntimeError(f"ONLY: got {only!r}, expected photos, folds, blend or stack")
     rows = []
     with install_mosec() as installation:
         for workload in workloads:
@@ -145,7 +179,10 @@ def measure_saved(effort: Effort) -> Report:
     method = (
         "`photos` is timm's pretrained ResNet-18 and ResNet-50 in FP32. An OpenCV function resizes a JPEG of 640 x 427 "
         "pixels and adds its mirror image, and a second function averages the probabilities. `blend` is the 15 tree "
-        "models of records.py, between three lines of pandas and a function that averages them, with one JSON record "
+        "models of records.py, between three lines of pandas and a function that averages them. `folds` is their five "
+        "LightGBM models, after a function that fills and clips a number and casts 8 columns of strings to categories. "
+        f"`stack` is a ColumnTransformer before a stack of {FOREST_TREES} forest trees, histogram boosting and a ridge, "
+        "without functions. These three get one JSON record "
         "in each request. ensemblectl serves the folder that `save` writes, after autotuning. mosec runs the same "
         "functions and the live models in one process per core, and batches requests within 2 ms. wrk runs on the same "
         f"cores. The figures are medians of {effort.rounds} alternating runs of {effort.seconds:g} s, or of "

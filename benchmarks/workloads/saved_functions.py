@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 
 NETWORKS = ("resnet18.a1_in1k", "resnet50.a1_in1k")
+CATEGORIES = tuple(f"category_{index}" for index in range(8))
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)
 STD = np.array([0.229, 0.224, 0.225], np.float32)
 
@@ -57,6 +58,14 @@ def engineer(frame: pd.DataFrame) -> pd.DataFrame:
     frame["number_0"] = frame["number_0"].fillna(0).clip(-2, 2)
     frame["number_1"] = frame["number_1"] - frame["number_2"].fillna(0)
     frame["number_3"] = frame["number_3"].where(frame["category_0"] != "value_00", 0)
+    return frame
+
+
+def clean_and_cast(frame: pd.DataFrame) -> pd.DataFrame:
+    """Fill and clip a number, and cast the eight columns of strings to categories."""
+    frame["number_0"] = frame["number_0"].fillna(0).clip(-2, 2)
+    for name in CATEGORIES:
+        frame[name] = frame[name].astype("category")
     return frame
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import orjson
+import pandas as pd
 from mosec import Server, Worker
 
 from benchmarks.workloads import saved_functions as functions
@@ -13,12 +14,18 @@ from benchmarks.workloads.records_mosec import BATCH_WAIT_MS, Blend, Document
 
 
 class Records(Blend):
-    """The functions run once for each batch."""
+    """The functions run once for each batch. The variable PREPROCESS names the first."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._preprocess = getattr(functions, os.environ["PREPROCESS"])
+        if self._preprocess is functions.clean_and_cast:
+            self._types = dict.fromkeys(self._types, pd.Series([""]).dtype)
 
     def forward(self, data: list[Document]) -> list[Document]:
         """Return the prediction for each request of a batch. Each has one record."""
         frame = self._build_frame([request["instances"][0] for request in data])
-        features = functions.engineer(frame.copy())
+        features = self._preprocess(frame.copy())
         outputs = {str(index): predict(features) for index, predict in enumerate(self._predictors)}
         return [{"predictions": [value]} for value in functions.blend_records(outputs, frame).tolist()]
 
