@@ -16,10 +16,9 @@ from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.config import Combination, Predictions
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
+from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows
 from ensemble_runtime.evaluation.metrics import Array
 from ensemblectl.optimize.commands import OptimizationRequest
 from ensemblectl.optimize.report import (
@@ -38,6 +37,7 @@ from ensemblectl.tuning.item_results import ItemCombiner
 from ensemblectl.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.tuning.precision import count_test_rows_needed, order_choices, split_rows
 from ensemblectl.tuning.report import NoReport
+from ensemblectl.tuning.result_agreement import ResultAgreement, select_result_measure
 from ensemblectl.tuning.variants import Variant, VariantRunner, measure_own_error
 
 _TEST_SECONDS = 240
@@ -73,8 +73,7 @@ class _Optimization:
         """The ensemble with the outputs that are compared."""
         if request.items is not None:
             self._items = ItemCombiner(request.items, np.load(request.folder / "items.npy"), cache)
-            changes = {"outputs": self._items.outputs, "combination": Combination(predictions=Predictions.VALUES)}
-            self._scored = self._config.model_copy(update=changes)
+            self._scored = self._items.declare_results(self._config)
         self._item_results: dict[tuple[Configuration | None, bytes], tuple[Outputs, Array]] = {}
         self._runner = VariantRunner(self._config, request.folder, cache, emit)
         self._references = self._runner.measure_references(self._list_member_rows(self._rows["search"]))
@@ -93,7 +92,8 @@ class _Optimization:
             self._reference_simulator = Simulator(
                 self._config.model_copy(update={"combination": combination}), None, seconds
             )
-        self._agreement = Agreement(self._scored, request.tolerance, self._combine_references(self._rows["search"])[0])
+        comparison = Agreement if self._items is None else ResultAgreement
+        self._agreement = comparison(self._scored, request.tolerance, self._combine_references(self._rows["search"])[0])
 
     def write_preview(self) -> None:
         assert self._request.labelled is not None
@@ -250,7 +250,15 @@ class _Optimization:
             self._item_results[key] = self._items.postprocess(rows, combined), loads
         else:
             self._item_results[key] = self._items.combine(rows, outputs), np.ones(len(variants))
+        self._check_labelled_shape(self._item_results[key][0])
         return self._item_results[key]
+
+    def _check_labelled_shape(self, results: Outputs) -> None:
+        labelled = self._request.labelled
+        for spec, values in zip(self._scored.outputs, results, strict=True):
+            is_labelled = labelled is not None and spec.name == labelled.name
+            if is_labelled and values.dtype == object:
+                raise DataError(f"--labels: result '{spec.name}' differs in shape between items; omit them")
 
     def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
         return self._combine(None, rows)
@@ -281,7 +289,7 @@ class _Optimization:
         return report
 
     def _describe_terms(self) -> SearchTerms:
-        measures = {spec.name: select_measure(self._scored, spec) for spec in self._scored.outputs}
+        measures = {spec.name: select_result_measure(self._scored, spec) for spec in self._scored.outputs}
         unknown = {x.member.name: x.results.unknown_categories for x in self._references if x.results is not None}
         return {
             "rows": {"given": self._request.rows} | {name: len(rows) for name, rows in self._rows.items()},

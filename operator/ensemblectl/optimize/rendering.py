@@ -37,6 +37,7 @@ _MEASURES = {
     "boxes": "has the same boxes (F1 of at least {rest:g} at IoU 0.5)",
     "cosine": "has a cosine similarity of at least {rest:g}",
     "value": "differs by at most {tolerance:g} standard deviations",
+    "json": "differs only in floats, by at most {tolerance:g} standard deviations",
 }
 _MEMBER_COLUMNS = ("member", "precision", "note", "time per row", "MiB")
 _MAX_LISTED_MEMBERS = 6

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest
-from ensemble_runtime.config import Rule
+from ensemble_runtime.config import Combination, Predictions, Rule, RuntimeConfig
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.errors import DataError
@@ -39,6 +40,11 @@ class ItemCombiner:
         if has_postprocess(request):
             self.outputs = tuple(map(_declare_decision, self.outputs))
 
+    def declare_results(self, config: RuntimeConfig) -> RuntimeConfig:
+        """Return an ensemble with the results as its outputs. Its rule implies nothing about them."""
+        combination = Combination(predictions=Predictions.VALUES)
+        return config.model_copy(update={"outputs": self.outputs, "combination": combination})
+
     def list_rows(self, items: Array) -> Array:
         """Return all rows of some items, in ascending order."""
         return np.flatnonzero(np.isin(self._row_items, items))
@@ -46,8 +52,10 @@ class ItemCombiner:
     def combine(self, items: Array, members: Sequence[Outputs]) -> Outputs:
         """Return the results of some items in their order, given each member's outputs for their `list_rows`.
 
+        Results that differ in shape are an array of arrays.
+
         Raises:
-            EnsembleError: A transform fails, or the results differ in shape.
+            EnsembleError: A transform fails.
         """
         stored = {}
         for member, outputs in zip(self._request.members, members, strict=True):
@@ -124,7 +132,8 @@ def _count_items(batch: ItemBatch) -> int:
 
 
 def _join_results(name: str, results: Sequence[Tensors]) -> Array:
-    if len({result[name].shape[1:] for result in results}) > 1:
-        raise DataError(f"cannot compare result '{name}', whose shape differs between items; set `precision` by hand")
-    joined: Array = np.concatenate([result[name] for result in results])
-    return joined.astype(np.bytes_) if joined.dtype == object else joined
+    batches = [result[name] for result in results]
+    batches = [batch.astype(np.bytes_) if batch.dtype == object else batch for batch in batches]
+    if len({batch.shape[1:] for batch in batches}) > 1:
+        return np.fromiter(itertools.chain.from_iterable(batches), object)
+    return np.concatenate(batches)
