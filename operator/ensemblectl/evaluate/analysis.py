@@ -25,7 +25,7 @@ from ensemble_runtime.evaluation.tasks import make_task
 from ensemble_runtime.members.postprocess import softmax
 from ensemblectl.evaluate.baseline_scores import compare_with_baseline, select_baseline_arrays
 from ensemblectl.evaluate.breakdown import describe_classes, describe_worst_rows
-from ensemblectl.evaluate.cascade_fitting import CascadeFitter
+from ensemblectl.evaluate.cascade_fitting import CascadeFitter, NoCascadeError
 from ensemblectl.evaluate.commands import EvaluationRequest
 from ensemblectl.evaluate.postprocessed import PostprocessedResults
 from ensemblectl.evaluate.report import (
@@ -61,7 +61,12 @@ def evaluate(request: EvaluationRequest, cache: Path = DEFAULT_CACHE) -> Analysi
         raise ManifestError(f"{request.arrays}: {error}") from error
     results = None
     if request.postprocessed is not None:
-        results = PostprocessedResults(request.postprocessed, request.output.name, request.texts, cache)
+        keeps_others = request.agreement is not None and not request.is_only_target
+        results = PostprocessedResults(
+            request.postprocessed, request.output.name, request.texts, cache, keeps_others=keeps_others
+        )
+        if request.reweighted:
+            arrays["answers"] = results.compute(dict(enumerate(member.weight for member in request.members)))
         arrays["members"] = np.stack([results.compute({member: 1.0}) for member in range(len(request.members))])
     return _evaluate_finite_rows(request, arrays, results)
 
@@ -117,7 +122,7 @@ class _Evaluation:
         self._served = [arrays[name] for name in ("answers", "variances") if name in arrays]
         self._baseline = select_baseline_arrays(arrays)
         self._baseline_outputs = [request.output, *request.baseline_dependents]
-        if request.reweighted:
+        if request.reweighted and request.postprocessed is None:
             self._served = combine_outputs(self._outputs, self._rule, self._members.weights, self._values)
         self._task = make_task([request.output, *request.dependents], self._rule, self._truth, self._served[0])
         self._predictions = self._task.arrange(self._served)
@@ -151,12 +156,7 @@ class _Evaluation:
         has_costs = any(self._costs)  # a prediction log is evaluated without profiles
         if has_costs:
             found["frontier"] = self._frontier()
-        if has_costs and self._can_cascade():
-            found["cascade"] = self._cascade()
-            targets = [target for target in _AGREEMENTS if self._has_rows_for(target)]
-            found["cascades"] = [self._describe_cascade(self._fitter.fit(target), target) for target in targets]
-            if self._targets is not None:
-                found["wanted"] = self._requested_cascade(*self._targets)
+            self._add_cascades(found)
         if self._truth is None:
             return found
         weights = self._weights()
@@ -168,6 +168,15 @@ class _Evaluation:
         task = make_task(self._baseline_outputs, self._rule, self._truth, self._baseline[0])
         served = task.arrange(self._baseline)
         return compare_with_baseline(self._task, self._predictions, task, served, self._metric)
+
+    def _add_cascades(self, report: Analysis) -> None:
+        if not self._can_cascade():
+            return
+        report["cascade"] = self._cascade()
+        targets = [target for target in _AGREEMENTS if self._has_rows_for(target)]
+        report["cascades"] = [self._describe_cascade(self._fitter.fit(target), target) for target in targets]
+        if self._targets is not None:
+            report["wanted"] = self._requested_cascade(*self._targets)
 
     def _can_cascade(self) -> bool:
         # The stages of a cascade see rows, so the results of items cannot calibrate it.
@@ -294,10 +303,13 @@ class _Evaluation:
         seconds = float(ran.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(ran.sum(axis=0).mean()), "secondsPerRow": seconds}
 
+    def _arrange_served(self, served: Array) -> Array:
+        return self._task.arrange([served])
+
     def _describe_cascade(self, cascade: Configuration, agreement: float) -> TunedCascade:
         served, loads = self._fitter.simulate(cascade)
         seconds = sum(option.estimate_seconds(load) for option, load in zip(self._options, loads, strict=True))
-        variant = self._compare(self._metric.measure(self._task.arrange(served[:1])))
+        variant = self._compare(self._metric.measure(self._arrange_served(served[0])))
         return {
             "agreement": agreement,
             "stages": [[self._names[member] for member in stage] for stage in cascade.stages],
@@ -366,6 +378,30 @@ class _PostprocessedEvaluation(_Evaluation):
         self._results = results
         self._rule = self._rule.model_copy(update={"rule": results.combination.rule})
         self._work += results.work
+
+    def _add_cascades(self, report: Analysis) -> None:
+        """Fit only a requested cascade, because each candidate calls the function for every item."""
+        if self._targets is None or len(self._names) == 1:
+            return
+        try:
+            report["wanted"] = self._requested_cascade(*self._targets)
+        except NoCascadeError as error:
+            report["cascadeSkipped"] = str(error)
+
+    @cached_property
+    def _options(self) -> list[Option]:
+        return [
+            Option(member.seconds, self._results.get_member_outputs(index), member.batch_seconds, member.batch_size)
+            for index, member in enumerate(self._requested_members)
+        ]
+
+    @cached_property
+    def _fitter(self) -> CascadeFitter:
+        assert self._targets is not None
+        return self._results.search_cascades(self._options, self._outputs[0], self._truth, self._targets[0])
+
+    def _arrange_served(self, served: Array) -> Array:
+        return self._task.arrange([self._results.encode_texts(served)])
 
     def _combine(self, chosen: Sequence[int]) -> Array:
         weights = {member: self._members.weights[member] for member in chosen}

@@ -47,6 +47,7 @@ class EvaluationRequest(Schema):
     postprocessed: SplitRequest | None = Field(
         None, description="The items on which `postprocess` computes `members`. Their folder has `MEMBER_ROWS`."
     )
+    is_only_target: bool = Field(False, description="A cascade may change the other results of `postprocess`.")
     agreement: float | None = Field(None, gt=0.5, lt=1, description="Target agreement of the cascade to find.")
     eased: float | None = Field(None, gt=0.5, lt=1, description="Lower target agreement for use under load.")
 

@@ -45,10 +45,16 @@ from ensemblectl.evaluate.baseline import (
     dump_baseline_dependents,
     read_baseline,
 )
-from ensemblectl.evaluate.commands import EVALUATE, MEMBER_ROWS, EvaluationRequest
+from ensemblectl.evaluate.commands import EVALUATE, EvaluationRequest
 from ensemblectl.evaluate.items import explain_missing_subsets, predict_items
 from ensemblectl.evaluate.manifest_updates import write_cascade, write_weights
-from ensemblectl.evaluate.member_rows import can_score_members, predict_member_rows, select_fitting_members
+from ensemblectl.evaluate.member_rows import (
+    MemberRows,
+    can_score_members,
+    predict_member_rows,
+    select_fitting_members,
+    write_member_rows,
+)
 from ensemblectl.evaluate.rendering import (
     parse_metric,
 )
@@ -57,7 +63,7 @@ from ensemblectl.evaluate.result_kinds import infer_result_kind
 from ensemblectl.evaluate.worst_files import name_worst_files
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.models import dump_config, fetch_digests
-from ensemblectl.local.offline_plans import PlanManifest, plan_declared_batches, plan_known_job
+from ensemblectl.local.offline_plans import PlanManifest, plan_declared_batches, plan_few_items, plan_known_job
 from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, warn
@@ -106,6 +112,8 @@ class _Predictions:
     seconds: Mapping[str, float] | None = None
     """Instead of a plan, each member's measured time per row."""
     baseline: Baseline | None = None
+    member_rows: MemberRows | None = None
+    """With `postprocess`, the members' outputs before it."""
 
 
 @dataclass(frozen=True)
@@ -135,8 +143,9 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
     _check_output(spec, evaluated, is_chosen=options.target is not None)
 
     if not keeps_outputs(ensemble.spec):
-        cascade = None
-        predictions, report = _evaluate_items(manifest, evaluated, options)
+        if not options.write and options.agreement is None:
+            cascade = None
+        predictions, report = _evaluate_items(manifest, evaluated, options, cascade)
     elif isinstance(options.data, Path):
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
         predictions = _predict_rows(manifest, options.data, options.profiles, held_out, cascade)
@@ -184,10 +193,17 @@ def write_evaluation(file: Path, evaluation: Evaluation, options: EvaluateOption
     if evaluation.cascade is None:
         return
     if has_new_weights:  # thresholds depend on the weights
-        spec = drop_cascade(read_manifest(file, to_evaluate=True).ensemble).spec
-        metric = _parse_metric_option(options)
-        report = _evaluate(spec, evaluation.predictions, evaluation.cascade, metric, settings={"reweighted": True})
+        report = _evaluate_reweighted(read_manifest(file, to_evaluate=True), evaluation, options)
     write_cascade(file, report, evaluation.cascade)
+
+
+def _evaluate_reweighted(manifest: Manifest, evaluation: Evaluation, options: EvaluateOptions) -> EvaluationReport:
+    predictions = evaluation.predictions
+    if predictions.member_rows is not None:
+        return _evaluate_postprocessed(manifest, predictions, options, evaluation.cascade, is_reweighted=True)
+    spec = drop_cascade(manifest.ensemble).spec
+    metric = _parse_metric_option(options)
+    return _evaluate(spec, predictions, evaluation.cascade, metric, settings={"reweighted": True})
 
 
 def _parse_metric_option(options: EvaluateOptions) -> str | None:
@@ -205,11 +221,12 @@ def _predict_rows(
 
 
 def _evaluate_items(
-    manifest: Manifest, output: TensorSpec, options: EvaluateOptions
+    manifest: Manifest, output: TensorSpec, options: EvaluateOptions, cascade: Cascade | None
 ) -> tuple[_Predictions, EvaluationReport]:
     """Evaluate the results of whole items, for transforms that merge the outputs of rows."""
     spec = manifest.ensemble.spec
-    if options.agreement is not None or (options.write and _has_thresholds(spec.combination.cascade)):
+    runs_members = isinstance(options.data, Path) or options.baseline is not None
+    if cascade is not None and not (has_postprocess(spec) and runs_members):
         raise DataError("cascade: it decides on rows; tune it with `ensemblectl optimize --search cascade`")
     if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
         raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
@@ -220,9 +237,12 @@ def _evaluate_items(
         held_out, baseline = _read_logged_requests(manifest.ensemble, output, options.baseline, options)
     else:
         return _evaluate_logged_items(manifest.ensemble, output, options)
-    predictions = _Predictions(*predict_items(manifest, options.profiles, held_out), baseline=baseline)
+    if cascade is not None and options.target is not None:
+        note(f"the cascade is tested only on result '{output.name}'; without --target, all results must agree")
+    make_plan = plan_few_items if cascade is None else plan_declared_batches  # thresholds depend on the costs
+    predictions = _Predictions(*predict_items(manifest, options.profiles, held_out, make_plan), baseline=baseline)
     if not rule_traits(with_item_outputs(spec).combination.rule).combines:
-        return _evaluate_function_results(manifest, _infer_kind(spec, predictions), options)
+        return _evaluate_function_results(manifest, _infer_kind(spec, predictions), options, cascade)
     items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
     scored = with_item_outputs(drop_cascade(manifest.ensemble).spec)
     return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
@@ -236,7 +256,7 @@ def _infer_kind(spec: EnsembleSpec, predictions: _Predictions) -> _Predictions:
 
 
 def _evaluate_function_results(
-    manifest: Manifest, predictions: _Predictions, options: EvaluateOptions
+    manifest: Manifest, predictions: _Predictions, options: EvaluateOptions, cascade: Cascade | None
 ) -> tuple[_Predictions, EvaluationReport]:
     """Score the results of the user's code, and the members through `postprocess` or else on their own outputs."""
     spec = manifest.ensemble.spec
@@ -247,10 +267,9 @@ def _evaluate_function_results(
     served = predictions.outputs[held_out.output.name]
     with tempfile.TemporaryDirectory() as folder:
         rows = predict_member_rows(manifest, options.profiles, held_out.arrays, Path(folder))
-        if has_postprocess(spec):
-            write_npz(Path(folder) / MEMBER_ROWS, {"items": rows.items, **rows.outputs})
-            stand_ins = {member.name: served for member in rows.split.members}  # only the runtime runs the function
-            return predictions, _evaluate_members(spec, predictions, stand_ins, options, {"postprocessed": rows.split})
+    if has_postprocess(spec):
+        predictions = replace(predictions, member_rows=rows)
+        return predictions, _evaluate_postprocessed(manifest, predictions, options, cascade)
     fitting = select_fitting_members(rows, held_out.output, served)
     if not fitting:
         return _evaluate_without_members(manifest.ensemble, predictions, options, reason)
@@ -258,6 +277,34 @@ def _evaluate_function_results(
     report = _evaluate_members(spec, predictions, fitting, options, settings)
     report["ensemble"]["secondsPerRow"] = sum(_get_costs(predictions, each.name)["seconds"] for each in spec.members)
     return predictions, report
+
+
+def _evaluate_postprocessed(
+    manifest: Manifest,
+    predictions: _Predictions,
+    options: EvaluateOptions,
+    cascade: Cascade | None,
+    *,
+    is_reweighted: bool = False,
+) -> EvaluationReport:
+    """Score members, subsets, weights and a requested cascade through `postprocess`."""
+    assert predictions.member_rows is not None
+    held_out = predictions.held_out
+    served = predictions.outputs[held_out.output.name]
+    with tempfile.TemporaryDirectory() as folder:
+        split = write_member_rows(manifest, predictions.member_rows, held_out.arrays, Path(folder))
+        stand_ins = {member.name: served for member in split.members}  # only the runtime runs the function
+        settings = {"postprocessed": split, "reweighted": is_reweighted, "isOnlyTarget": options.target is not None}
+        settings |= _describe_targets(cascade)
+        return _evaluate_members(manifest.ensemble.spec, predictions, stand_ins, options, settings)
+
+
+def _describe_targets(cascade: Cascade | None) -> dict[str, float | None]:
+    """Return the fields of a request that ask for a cascade."""
+    if cascade is None:
+        return {}
+    under_load = cascade.under_load.agreement if cascade.under_load else None
+    return {"agreement": cascade.agreement or under_load, "eased": under_load}
 
 
 def _evaluate_members(
@@ -483,9 +530,7 @@ def _evaluate(
         "combination": dump_config(combination),
         "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted, m.name) for m in members],
     }
-    if requested is not None:
-        under_load = requested.under_load.agreement if requested.under_load else None
-        request |= {"agreement": requested.agreement or under_load, "eased": under_load}
+    request |= _describe_targets(requested)
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "arrays.npz"
         write_npz(file, arrays)

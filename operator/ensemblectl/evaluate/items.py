@@ -28,7 +28,7 @@ from ensemblectl.client.inference import InferenceResult, RequestSender, split_r
 from ensemblectl.client.results import stack_items
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.labels import MAX_OUTPUT_BYTES, HeldOutSet, to_targets
-from ensemblectl.local.offline_plans import plan_few_items
+from ensemblectl.local.offline_plans import PlanManifest, plan_few_items
 from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.messages import note_if_no_tty
 from ensemblectl.predict.run import show_row_progress
@@ -40,7 +40,7 @@ _UNLABELLED = -1
 
 
 def predict_items(
-    manifest: Manifest, profiles: Sequence[Path], held_out: HeldOutSet
+    manifest: Manifest, profiles: Sequence[Path], held_out: HeldOutSet, make_plan: PlanManifest
 ) -> tuple[HeldOutSet, dict[str, Array], Plan]:
     """Return the items, the results of the ensemble and as OUTPUT@MEMBER of its members, and the ensemble's plan.
 
@@ -52,7 +52,7 @@ def predict_items(
     manifest = to_offline_manifest(manifest, cascade=False)
     members = manifest.ensemble.spec.members
     max_bytes = MAX_OUTPUT_BYTES // len(members)
-    with closing(OfflineServer(manifest, profiles, make_plan=plan_few_items)) as server:
+    with closing(OfflineServer(manifest, profiles, make_plan=make_plan)) as server:
         shapes, outputs = _request_outputs(server.model, held_out, max_bytes)
         plan = server.plan
     combined = dict(outputs)

@@ -56,7 +56,8 @@ def write_cascade(file: Path, report: EvaluationReport, requested: Cascade) -> N
     """
     tuned = report.get("wanted")
     if tuned is None:
-        raise DataError(f"cannot fit a cascade: {report.get('subsetsSkipped', 'it needs two or more members')}")
+        reason = report.get("cascadeSkipped") or report.get("subsetsSkipped") or "it needs two or more members"
+        raise DataError(f"cannot fit a cascade: {reason}")
     if "rowsNeeded" in tuned:
         raise DataError(
             f"{report['rows']:,} rows are too few to establish an agreement of {tuned['agreement']:g}; "

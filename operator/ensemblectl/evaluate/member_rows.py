@@ -21,8 +21,10 @@ from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.members.postprocess import softmax
+from ensemble_runtime.util.npz import write_npz
 from ensemblectl.data.item_rows import run_split, write_items
 from ensemblectl.data.labels import MAX_OUTPUT_BYTES, Array, Arrays, HeldOutSet
+from ensemblectl.evaluate.commands import MEMBER_ROWS
 from ensemblectl.local.offline_plans import plan_few_items
 from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.messages import format_names, note
@@ -63,7 +65,7 @@ def predict_member_rows(manifest: Manifest, profiles: Sequence[Path], items: Arr
     """
     manifest = to_offline_manifest(manifest, cascade=False)
     spec = manifest.ensemble.spec
-    split = write_items(spec, items, folder, max_bytes=sys.maxsize, rows_per_item=sys.maxsize)
+    split = _write_all_items(spec, items, folder)
     serving = spec.serving.model_copy(update={"transform_workers": None, "optional_columns": None})
     bare = update_spec(manifest, transforms=None, serving=serving)
     row_bytes = len(spec.members) * sum(output.row_bytes for output in spec.outputs)
@@ -80,6 +82,16 @@ def predict_member_rows(manifest: Manifest, profiles: Sequence[Path], items: Arr
             for name in filter(is_member_output, result.outputs):
                 outputs[name].append(result.outputs[name])
     return MemberRows(split, np.array(row_items), {name: _join(batches) for name, batches in outputs.items()})
+
+
+def write_member_rows(manifest: Manifest, rows: MemberRows, items: Arrays, folder: Path) -> SplitRequest:
+    """Write the items and the outputs of their rows into a folder, and return `EvaluationRequest.postprocessed`."""
+    write_npz(folder / MEMBER_ROWS, {"items": rows.items, **rows.outputs})
+    return _write_all_items(to_offline_manifest(manifest, cascade=False).ensemble.spec, items, folder)
+
+
+def _write_all_items(spec: EnsembleSpec, items: Arrays, folder: Path) -> SplitRequest:
+    return write_items(spec, items, folder, max_bytes=sys.maxsize, rows_per_item=sys.maxsize)
 
 
 def _join(batches: Sequence[Array]) -> Array:

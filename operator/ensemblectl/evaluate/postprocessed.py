@@ -9,10 +9,13 @@ import numpy as np
 
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.commands.item_split import SplitRequest
+from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.evaluation.metrics import Array
+from ensemblectl.evaluate.cascade_fitting import ItemCascadeFitter, ScoredItems
 from ensemblectl.evaluate.commands import MEMBER_ROWS
+from ensemblectl.tuning.configurations import Option
 from ensemblectl.tuning.item_results import ItemCombiner
 
 _BATCH_WORK = 10**7
@@ -23,8 +26,10 @@ _RECORD_WORK = 10**5
 class PostprocessedResults:
     """The members' outputs for the rows of some items, with the function that turns them into one result."""
 
-    def __init__(self, request: SplitRequest, result: str, texts: Sequence[str], cache: Path) -> None:
-        """A result of text is returned as its index in `texts`."""
+    def __init__(
+        self, request: SplitRequest, result: str, texts: Sequence[str], cache: Path, *, keeps_others: bool
+    ) -> None:
+        """A result of text is returned as its index in `texts`. With `keeps_others`, a cascade must keep them all."""
         self._request = request
         self._values = []
         with np.load(request.folder / MEMBER_ROWS, allow_pickle=False) as file:
@@ -33,8 +38,10 @@ class PostprocessedResults:
                 names = [format_member_output(spec.name, member.name) for member in request.members]
                 self._values.append(np.stack([file[name] for name in names]).astype(spec.numpy))
         self._combiner = ItemCombiner(request, row_items, cache)
-        # The other results may differ in shape between items.
-        self._combiner.outputs = tuple(spec for spec in self._combiner.outputs if spec.name == result)
+        evaluated = next(spec for spec in self._combiner.outputs if spec.name == result)
+        others = [spec for spec in self._combiner.outputs if spec is not evaluated]
+        self._combiner.outputs = (evaluated, *others) if keeps_others else (evaluated,)
+        self._texts = texts
         self._indices = {text.encode(): index for index, text in enumerate(texts)}
         self.combination = request.combination
         self.items = np.unique(row_items)
@@ -53,7 +60,27 @@ class PostprocessedResults:
         selection = np.ix_(np.fromiter(weights, np.intp), self._combiner.list_rows(self.items))
         values = [array[selection] for array in self._values]
         combined = combine_outputs(self._request.outputs, combination, list(weights.values()), values)
-        (results,) = self._combiner.postprocess(self.items, combined)
+        return self.encode_texts(self._combiner.postprocess(self.items, combined)[0])
+
+    def get_member_outputs(self, member: int) -> list[Array]:
+        """Return a member's outputs for all rows."""
+        return [array[member] for array in self._values]
+
+    def search_cascades(
+        self, members: Sequence[Option], result: TensorSpec, truth: Array | None, lowest: float
+    ) -> ItemCascadeFitter:
+        """Return a fitter whose first output is the evaluated `result`; see `CascadeFitter`."""
+        request = self._request
+        config = RuntimeConfig.model_construct(  # type: ignore[call-arg]
+            members=request.members, outputs=request.outputs, combination=request.combination
+        )
+        if self._texts and truth is not None:  # the fitter gets the texts, and not their indices
+            result = self._combiner.outputs[0]
+            truth = np.array(self._texts)[truth]
+        return ItemCascadeFitter(config, members, truth, lowest, ScoredItems(self._combiner, self.items, result))
+
+    def encode_texts(self, results: Array) -> Array:
+        """Return the evaluated result, with indices in the place of any texts."""
         if not self._indices:
             return results
         indices = [self._indices.setdefault(text, len(self._indices)) for text in results.ravel().tolist()]

@@ -205,6 +205,8 @@ def _describe_cascades(report: EvaluationReport) -> Iterator[str]:
             yield f"This manifest does not allow a cascade: {cascade['refused']}."
         else:
             yield "`ensemblectl optimize --search all` tunes a cascade together with precisions and members to drop."
+    if "cascadeSkipped" in report:
+        yield f"No cascade was fitted: {report['cascadeSkipped']}."
     if (wanted := report.get("wanted")) is None:
         return
     if "rowsNeeded" in wanted:

@@ -155,6 +155,7 @@ class Analysis(TypedDict):
     cascade: NotRequired[ExactCascade]
     cascades: NotRequired[list[TunedCascade]]
     wanted: NotRequired[TunedCascade | TooFewRows]
+    cascadeSkipped: NotRequired[str]
     weights: NotRequired[FittedWeights]
     weightsSkipped: NotRequired[str]
     nanRows: int

@@ -21,7 +21,7 @@ from ensemble_operator.api.runtime_releases import list_newer_fields
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.cli.main import app
 from ensemblectl.manifest_file import read_manifest
-from support.fixed_profiles import add_fixed_profiles
+from support.fixed_profiles import add_fixed_profiles, pin_plan
 from support.fixed_timings import add_fixed_timings
 from support.saving import read_spec, serve, softmax
 
@@ -82,7 +82,7 @@ def optimize(manifest, *options):
 
 def assert_checked_every_step(manifest):
     log = manifest.with_name("profiled.log").read_text()
-    assert "verification" in read_spec(manifest)
+    assert read_manifest(manifest).ensemble.spec.verification is not None
     assert "unverified" not in log.lower(), log
 
 
@@ -225,3 +225,44 @@ def test_optimize_fits_a_cascade_on_the_rows_of_records():
         advice = read_report("predict", url, "--data", "words.csv")["outputs"]["advice"]
     assert np.mean(advice == advise(*CLASSIFIERS)) >= 0.9
     assert_checked_every_step(manifest)
+
+
+@pytest.mark.slow
+def test_optimize_compares_json_and_varying_shapes_within_the_tolerance():
+    def describe(mean, record):
+        return {"best": {"label": "large" if record["area"] > 2 else "small", "score": float(mean.max())}, "all": mean}
+
+    rows = HOUSES.to_numpy()
+    members = {f"ridge{alpha}": (Ridge(alpha).fit(rows, LOG_RATES), make_windows) for alpha in (1, 3)}
+    manifest = save_prices(members, describe, data=RECORDS[:12], batched=False)
+    options = ["--data", "words.csv", "--search", "members"]
+    report = optimize(manifest, *options)
+    assert report["measures"] == {"best": "json", "all": "value"}
+    assert report["chosen"] is not None
+    assert optimize(manifest, *options, "--tolerance", "0.0001")["chosen"] is None
+
+
+@pytest.mark.slow
+def test_evaluate_fits_a_cascade_for_the_weights_that_it_writes():
+    manifest = add_profiles(save_advice())
+    read_report("evaluate", manifest, "--data", "words.csv", "--labels", "word", "--agreement", "0.9", "--write")
+    combination = read_manifest(manifest).ensemble.spec.combination
+    assert combination.rule == "WeightedMean"
+    assert combination.cascade.stages == (("sharp",), ("shifted",))
+    with serve(manifest) as (url, _):
+        advice = read_report("predict", url, "--data", "words.csv")["outputs"]["advice"]
+    assert np.mean(advice == WORDS) >= 0.98
+    assert_checked_every_step(manifest)
+
+
+@pytest.mark.slow
+def test_evaluate_tests_a_cascade_on_all_results_or_on_the_target():
+    def rate(probabilities, frame):
+        return {"label": probabilities.argmax(axis=1), "score": probabilities.max(axis=1)}
+
+    members = {name: LogisticRegression(C=c).fit(HOUSES, LOG_RATES > 0) for name, c in (("a", 0.01), ("b", 1))}
+    command = ["evaluate", pin_plan(save_prices(members, rate)), "--data", "words.csv", "--agreement", "0.9"]
+    report = read_report(*command)
+    assert "wanted" not in report
+    assert "--target" in report["cascadeSkipped"]
+    assert read_report(*command, "--target", "label")["wanted"]["membersPerRow"] < 1.5
