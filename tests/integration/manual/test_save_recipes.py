@@ -56,7 +56,7 @@ def test_installation(reader: Reader) -> None:
     page = Page("docs/start/install.md")
     install(reader, page)
 
-    assert "Python" in reader.type(page.find("doctor"))
+    assert "errors: 0" in reader.type(page.find("doctor"), keep=r"(?s)libraries.*")
 
 
 @pytest.mark.slow
