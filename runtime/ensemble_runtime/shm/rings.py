@@ -99,7 +99,7 @@ def view_packed_rows(
     area: memoryview, stride: int, dtype: str, shape: tuple[int, ...], base: int, first: int, count: int
 ) -> Array:
     """Return a view of rows `first` to `first + count` of a request whose rows are packed from row `base`."""
-    elements = int(np.prod(shape))
+    elements = prod(shape)
     size = elements * np.dtype(dtype).itemsize
     offset = base * stride + (first - base) * size
     rows: Array = np.frombuffer(area, dtype, count * elements, offset).reshape(count, *shape)

@@ -61,7 +61,7 @@ class Start(NamedTuple):
     inputs: Tensors
     wanted: frozenset[str]
     max_rows: int
-    """The most rows in one offer, or for batched transforms in one batch."""
+    """The most rows in one offer. Batched transforms offer all rows of a task."""
     request_id: str | None = None
     """It names the item in warnings."""
     weights: Mapping[str, float] | None = None

@@ -11,7 +11,7 @@ import pytest
 from ensemble_runtime.dispatch.collection_limits import derive_limits
 from ensemble_runtime.dispatch.collector import MAX_WAIT_SECONDS, REFILL_SECONDS, CollectionLimits, RequestCollector
 from ensemble_runtime.dispatch.port import RequestOptions
-from ensemble_runtime.dispatch.stage.collection import JobCollector
+from ensemble_runtime.dispatch.stage.batching import JobBatcher, JobCollector
 from ensemble_runtime.dispatch.stage.tasks import Job
 from ensemble_runtime.engines.call_cost import CallCost
 from support.stepped_pipeline import make_config
@@ -123,15 +123,52 @@ def test_call_cost_is_fitted_to_two_batch_sizes() -> None:
     assert CallCost.fit({1: 0.1, 8: 0.8}).count_undivided_rows(8) == 1
 
 
-def make_job(priority: int = 0) -> Job:
-    return Job(SimpleNamespace(rows=1), None, RequestOptions(priority=priority), print, 1.0, frozenset(), print)
+def make_job(priority: int = 0, rows: int = 1) -> Job:
+    lease = SimpleNamespace(rows=rows, task_items=1000, results={})
+    return Job(lease, None, RequestOptions(priority=priority), print, 1.0, frozenset(), print)
+
+
+def describe_stage(*, is_expensive: bool = True, overlaps_batches: bool = False) -> SimpleNamespace:
+    options = SimpleNamespace(
+        has_expensive_calls=is_expensive, collected_rows=16, overlaps_batches=overlaps_batches, is_batched=True
+    )
+    transform = SimpleNamespace(parse_options=lambda: options)
+    return SimpleNamespace(config=make_config().model_copy(update={"transforms": (transform,)}))
+
+
+@pytest.mark.parametrize(
+    ("is_expensive", "rows", "idle_workers", "expected"),
+    [
+        (False, [1] * 8, 1, 8),
+        (False, [1] * 8, 2, 4),
+        (True, [1] * 8, 2, 8),  # halves would not spread the fixed costs
+        (True, [10] * 8, 2, 4),
+        (False, [600, 600, 600], 1, 2),
+        (False, [5000, 1, 5000], 1, 2),  # a table counts with one slice
+    ],
+)
+def test_batch_takes_its_share_of_the_queue(is_expensive, rows, idle_workers, expected) -> None:
+    batcher = JobBatcher(describe_stage(is_expensive=is_expensive), max_rows=1500)
+    queued = [make_job(rows=count) for count in rows]
+
+    assert batcher.plan_batch(queued, idle_workers, 1.0) == (-math.inf, queued[:expected])
+
+
+def test_overlapping_batches_divide_the_concurrent_requests() -> None:
+    batcher = JobBatcher(describe_stage(overlaps_batches=True), max_rows=1500)
+    queued = [make_job() for _ in range(12)]
+
+    for first in (0, 6):
+        start_time, batch = batcher.plan_batch(queued[first:], 1, 1.0)
+        assert (start_time, batch) == (-math.inf, queued[first : first + 6])
+        batcher.record_start(batch)
+
+    start_time, _ = batcher.plan_batch([make_job()], 1, 1.0)
+    assert start_time == 1 + MAX_WAIT_SECONDS
 
 
 def test_job_with_a_priority_starts_the_queued_ones() -> None:
-    options = SimpleNamespace(has_expensive_calls=True, collected_rows=16, is_batched=True)
-    transform = SimpleNamespace(parse_options=lambda: options)
-    config = make_config().model_copy(update={"transforms": (transform,)})
-    collector = JobCollector(SimpleNamespace(config=config))
+    collector = JobCollector(describe_stage())
     collector.record_start([make_job()], 1)
 
     assert collector.schedule([make_job()], 1.0) == (1 + MAX_WAIT_SECONDS, 1)

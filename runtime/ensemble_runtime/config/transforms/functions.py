@@ -19,7 +19,7 @@ class FunctionsOptions(TransformOptions):
     optional_files = (RESULTS_ROLE,)
     runs_code = True
     has_expensive_calls = True
-    collected_rows = 16  # a call takes only a few milliseconds, so overlapping batches gains more than larger ones
+    overlaps_batches = True
 
     inputs: tuple[ItemSpec, ...] = Field(min_length=1, max_length=64, description="The inputs of a record.")
     outputs: tuple[ItemSpec, ...] | None = Field(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,15 +11,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.disagreement import SIGNALS
-from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.stage.item_format import InputShapes, ItemFormat
 from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX
 from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_row
 
 _FILE_LENGTH = struct.Struct("<I")
-
-InputShapes = Sequence[tuple[int, ...] | None]
-"""For each input the shape of one item, or None if the items are files."""
 
 
 @dataclass(slots=True)
@@ -79,35 +75,20 @@ class RowObserver(Protocol):
         """Receive predicted rows. They are valid only during the call."""
 
 
-def measure_inputs(signature: ItemSignature, items: int, shapes: InputShapes, sizes: Sequence[int]) -> list[int]:
-    """Return the bytes of each input of a request. `sizes` is read only for files and unpadded texts."""
-    return [
-        sizes[index] if shape is None or spec.is_unpadded else items * math.prod(shape) * spec.itemsize
-        for index, (spec, shape) in enumerate(zip(signature.inputs, shapes, strict=True))
-    ]
-
-
 class ItemLease:
     """The counterpart of `port.Lease` for a request of items. Indices refer to the request signature."""
 
     def __init__(
-        self,
-        signature: ItemSignature,
-        items: int,
-        shapes: InputShapes,
-        sizes: Sequence[int],
-        *,
-        is_batched: bool,
-        task_items: int,
+        self, item_format: ItemFormat, items: int, shapes: InputShapes, inputs: Sequence[Array], size: int
     ) -> None:
-        """`sizes` is the result of `measure_inputs`."""
-        self.task_items = task_items
+        """`inputs` are flat arrays as those of `ItemFormat.allocate`, which hold `size` bytes."""
+        self.task_items = item_format.task_items
         """The most items in one task. It is 1 unless the transforms are batched."""
         self.rows = items
         """The number of items."""
         self.shapes = shapes
         self._padded_shapes = shapes
-        self.size = sum(sizes)
+        self.size = size
         self.progress = 0.0
         """The fraction of the rows that have been predicted and merged."""
         self.results: dict[int, TaskResult] = {}
@@ -117,27 +98,34 @@ class ItemLease:
         """If the transforms keep the outputs: called with each task's first item and its predicted rows."""
         self.observer: RowObserver | None = None
         self.is_released = False
-        self._signature = signature
-        self._is_batched = is_batched
+        self._format = item_format
+        self._signature = item_format.signature
+        self._is_batched = item_format.is_batched
         self._item_shapes: Mapping[str, Sequence[tuple[int, ...]]] = {}
-        self._inputs: list[Array] = []
-        for spec, shape, size in zip(signature.inputs, shapes, sizes, strict=True):
-            if shape is not None and spec.is_unpadded:
-                self._inputs.append(np.empty(items * math.prod(shape), object))
-            else:
-                self._inputs.append(np.empty(size, np.uint8))
+        self._inputs = inputs
+
+    @staticmethod
+    def merge(leases: Sequence[ItemLease]) -> ItemLease:
+        """Return a lease with a copy of the items of several others. They have equal shapes, and `is_one_batch`."""
+        first = leases[0]
+        inputs = []
+        for index in range(len(first._inputs)):
+            inputs.append(np.concatenate([lease._inputs[index] for lease in leases]))
+        items = sum(lease.rows for lease in leases)
+        size = sum(lease.size for lease in leases)
+        return ItemLease(first._format, items, first.shapes, inputs, size)
+
+    @property
+    def is_one_batch(self) -> bool:
+        """Whether its inputs are those of a single task, without padding."""
+        return self.rows <= self.task_items and not self._item_shapes
 
     def set_item_shapes(self, shapes: Mapping[str, Sequence[tuple[int, ...]]]) -> None:
         """Declare some inputs as padded, with the shape of each item. Each item is then a task, without the padding."""
         self._item_shapes = shapes
         self.task_items = 1
-        # Only requests with equal `shapes` are merged.
         pairs = zip(self._signature.inputs, self.shapes, strict=True)
         self.shapes = [shapes[spec.name][0] if spec.name in shapes else shape for spec, shape in pairs]
-
-    def make_merged(self, items: int) -> ItemLease:
-        """Return a lease for the results of several requests like this one. It has no inputs."""
-        return ItemLease(ItemSignature((), self._signature.outputs), items, (), (), is_batched=True, task_items=items)
 
     def input(self, index: int) -> memoryview:
         """Return the writable bytes of an input: packed items, or for each file its uint32 length and its bytes.
@@ -190,6 +178,8 @@ class ItemLease:
     def output(self, index: int) -> Sequence[Array] | Array:
         """Return an output of each item. They are stacked if the transforms are batched, and a file is uint8."""
         name = self._signature.outputs[index].name
+        if self._is_batched and len(self.results) == 1:
+            return self.results[0].outputs[name]
         values = [result.outputs[name] for result in self._list_results()]
         return _join_slices(values) if self._is_batched else values
 

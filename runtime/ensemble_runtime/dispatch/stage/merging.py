@@ -1,4 +1,4 @@
-"""Merges small requests for batched transforms, so that they pass the workers and the members as one.
+"""Merges the small requests of a batch, so that they pass the workers and the members as one.
 
 A request costs the gateway and its worker several messages and a lease, which is more than the rows of a tree ensemble
 cost. A merged job pays that once. Its requests stay in the scheduler with their own timeouts. If the merged job fails,
@@ -7,16 +7,14 @@ each of them runs again alone, so that only the request at fault gets the error.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Sequence
-
-import numpy as np
+from collections.abc import Hashable, Iterable, Iterator
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.base import TransformOptions
 from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.tasks import Job
-from ensemble_runtime.transforms.base import Tensors, slice_rows
+from ensemble_runtime.transforms.base import slice_rows
 
 _MAX_REQUEST_ROWS = TransformOptions.collected_rows
 _MAX_REQUEST_BYTES = 2**16
@@ -35,25 +33,26 @@ def count_merged_rows(config: RuntimeConfig, max_rows: int) -> int:
 
 
 def group_requests(jobs: Iterable[Job], max_rows: int) -> Iterator[list[Job]]:
-    """Yield the groups of two or more queued requests that can run as one."""
+    """Divide the requests of a batch into groups that can run as one. Any other request is a group by itself."""
     groups: dict[Hashable, list[Job]] = {}
     rows: dict[Hashable, int] = {}
-    for job in filter(_can_merge, jobs):
+    for job in jobs:
+        if not _can_merge(job):
+            yield [job]
+            continue
         key = _get_merge_key(job)
         if key in groups and rows[key] + job.lease.rows > max_rows:
-            full = groups.pop(key)
+            yield groups.pop(key)
             del rows[key]
-            if len(full) > 1:
-                yield full
         groups.setdefault(key, []).append(job)
         rows[key] = rows.get(key, 0) + job.lease.rows
-    yield from (group for group in groups.values() if len(group) > 1)
+    yield from groups.values()
 
 
 def _can_merge(job: Job) -> bool:
     lease = job.lease
-    is_small = lease.rows < _MAX_REQUEST_ROWS and lease.size <= _MAX_REQUEST_BYTES and len(job.tasks) == 1
-    if not is_small or job.runs_alone or job.requests:
+    is_small = lease.rows < _MAX_REQUEST_ROWS and lease.size <= _MAX_REQUEST_BYTES
+    if not is_small or not lease.is_one_batch or job.runs_alone:
         return False
     options = job.options
     is_observed = options.trace is not None or lease.on_predicted is not None
@@ -67,12 +66,6 @@ def _get_merge_key(job: Job) -> Hashable:
     options = job.options
     settings = (options.priority, options.timeout, options.disagreement, options.individually)
     return id(job.pipeline), job.wanted, settings, tuple(job.lease.shapes)
-
-
-def merge_inputs(jobs: Sequence[Job]) -> Tensors:
-    """Return the inputs of some requests as one batch."""
-    batches = [job.tasks[0].inputs for job in jobs]
-    return {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
 
 
 def copy_share(merged: ItemLease, first: int, lease: ItemLease) -> None:

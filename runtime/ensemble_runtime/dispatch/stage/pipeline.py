@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
+from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import (
@@ -18,7 +19,8 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     RequestTooLargeError,
 )
-from ensemble_runtime.dispatch.stage.leases import InputShapes, ItemLease, measure_inputs
+from ensemble_runtime.dispatch.stage.item_format import InputShapes, ItemFormat
+from ensemble_runtime.dispatch.stage.leases import ItemLease
 from ensemble_runtime.dispatch.stage.scheduler import StageScheduler
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import TransformLink
@@ -36,6 +38,12 @@ def _has_sliced_requests(config: RuntimeConfig) -> bool:
     signature = config.request_signature
     can_join_results = all(spec.fixed for spec in signature.outputs)
     return is_batched(config.transforms or ()) and is_table(signature.inputs) and can_join_results
+
+
+def _name_outputs(signature: ItemSignature, indices: tuple[int, ...] | None) -> frozenset[str]:
+    if indices is None:
+        return signature.default_outputs
+    return frozenset(signature.outputs[index].name for index in indices)
 
 
 class TransformStage:
@@ -65,10 +73,11 @@ class TransformStage:
         """By set of workers. A candidate that hangs therefore holds back no request of the current version."""
         self.schedulers[0].share_memory_budget(self.schedulers[1])
         loop.add_reader(link.gateway_end.fileno(), self._accept_worker, arena, link)
-        self._task_items = self.max_items if self._is_batched else 1
+        task_items = self.max_items if self._is_batched else 1
         if _has_sliced_requests(config):
-            self._task_items = self.schedulers[0].slice_rows
+            task_items = self.schedulers[0].slice_rows
             self.max_items = MAX_TABLE_ROWS  # the arena holds only a slice
+        self._format = ItemFormat(self.signature, is_batched=self._is_batched, task_items=task_items)
 
     def wrap(self, rows: Pipeline[RowLease], worker_set: int = 0) -> ItemPipeline:
         """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
@@ -91,7 +100,7 @@ class TransformStage:
         """
         if items > self.max_items:
             raise RequestTooLargeError(f"{items} items exceed the limit per request of {self.max_items}")
-        sizes = measure_inputs(self.signature, items, shapes, sizes)
+        sizes = self._format.measure_inputs(items, shapes, sizes)
         size = sum(sizes)
         if size > self._budget:
             raise RequestTooLargeError(
@@ -102,9 +111,7 @@ class TransformStage:
             raise OverloadedError(f"{self.in_flight} requests are in the pipeline; try again later", _RETRY_AFTER)
         if size > _SMALL_REQUEST_BYTES and self._held_bytes + size > self._budget:
             raise OverloadedError(f"items of {self._held_bytes >> 20} MiB are waiting; try again later", _RETRY_AFTER)
-        lease = ItemLease(
-            self.signature, items, shapes, sizes, is_batched=self._is_batched, task_items=self._task_items
-        )
+        lease = ItemLease(self._format, items, shapes, self._format.allocate(items, shapes, sizes), size)
         self._count(1, size)
         return lease
 
@@ -142,6 +149,7 @@ class ItemPipeline:
         self.max_rows = stage.max_items
         self._stage = stage
         self._scheduler = stage.schedulers[worker_set]
+        self._name_outputs = lru_cache(partial(_name_outputs, stage.signature))
 
     @property
     def in_flight(self) -> int:
@@ -154,10 +162,7 @@ class ItemPipeline:
 
     def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
-        signature = self._stage.signature
-        wanted = signature.default_outputs
-        if options.outputs is not None:
-            wanted = frozenset(signature.outputs[index].name for index in options.outputs)
+        wanted = self._name_outputs(options.outputs)
         if self._stage.on_answered is not None and not options.is_background:
             done = partial(self._report_outcome, lease, done)
         self._scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)

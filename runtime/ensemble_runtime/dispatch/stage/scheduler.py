@@ -15,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config.transforms.spec import (
-    collects_requests,
     get_memory_budget,
     has_postprocess,
     is_batched,
@@ -25,6 +24,7 @@ from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
+from ensemble_runtime.dispatch.stage.batching import JobBatcher
 from ensemble_runtime.dispatch.stage.chunks import (
     copy_disagreement,
     copy_result,
@@ -35,9 +35,8 @@ from ensemble_runtime.dispatch.stage.chunks import (
     read_result,
     record_unknown_categories,
 )
-from ensemble_runtime.dispatch.stage.collection import JobCollector
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
-from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests, merge_inputs
+from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
 from ensemble_runtime.dispatch.stage.window import RowWindow
 from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
@@ -90,12 +89,11 @@ class StageScheduler:
         self._window = RowWindow(config, max_rows)
         self.slice_rows = min(max(LARGE_REQUEST_ROWS, self._window.chunk_rows), max_rows)
         """The rows of a table that are in a batched transform or in the members at a time."""
-        self._max_offer_rows = max_rows if self._is_batched else self._window.chunk_rows
         self._max_merged_rows = count_merged_rows(config, self.slice_rows)
-        self._queue = TaskQueue(is_batched=self._is_batched)
+        self._queue = TaskQueue()
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
-        self._collector = JobCollector(arena) if collects_requests(config.transforms or ()) else None
+        self._batcher = JobBatcher(arena, max_rows) if self._is_batched else None
         self._collection_timer: asyncio.TimerHandle | None = None
         self._workers: list[WorkerConnection] = []
         self._connecting: set[asyncio.Task[None]] = set()
@@ -126,16 +124,17 @@ class StageScheduler:
     ) -> None:
         """Queue the items of a filled lease; see `Job` for the arguments."""
         job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
-        for index, inputs in enumerate(lease.list_task_inputs()):
-            job.tasks.append(Task(next(self._numbers), job, index * lease.task_items, inputs))
         timeout = options.timeout or pipeline.config.serving.timeout_ms / 1000
         job.timer = self._loop.call_later(max(0.0, timeout - options.age), self._expire, job)
         self.jobs[lease] = job
-        if self._admission is None:
-            # Slices run one after the other, so that other requests get their turn between them.
-            job.unstarted.extend(job.tasks[:1] if self._is_batched else job.tasks)
+        if self._is_batched:
+            self._queue.add(job)  # if it is merged, it needs no task of its own
+        elif self._admission is None:
+            self._create_tasks(job)
+            job.unstarted.extend(job.tasks)
             self._queue.add(job)
         else:
+            self._create_tasks(job)
             self._admission.add_tasks(job.tasks)
         self._request_step()
 
@@ -165,8 +164,8 @@ class StageScheduler:
         self.jobs.pop(job.lease, None)  # a merged job is no request
         self._leave_merged_job(job)
         self._queue.remove(job)
-        if self._collector is not None:
-            self._collector.record_end(job, len(self.jobs), self._loop.time())
+        if self._batcher is not None:
+            self._batcher.record_end(job, len(self.jobs), self._loop.time())
         if job.timer is not None:
             job.timer.cancel()
         for task in job.tasks:
@@ -180,24 +179,21 @@ class StageScheduler:
 
     # -- merged requests -----------------------------------------------------------------------------------------------
 
-    def _merge_requests(self, jobs: Sequence[Job]) -> None:
-        """Replace some queued requests with one job."""
+    def _merge_requests(self, jobs: Sequence[Job]) -> Job:
+        """Return one job that stands for several requests."""
         oldest = min(jobs, key=lambda job: job.arrival)
         requests = {}
         rows = 0
         for job in jobs:
             requests[job] = rows
             rows += job.lease.rows
-        lease = oldest.lease.make_merged(rows)
+        lease = ItemLease.merge([job.lease for job in jobs])
         done = partial(self._end_merged_requests, requests, lease)
         merged = Job(lease, oldest.pipeline, oldest.options, done, oldest.arrival, oldest.wanted, oldest.before_submit)
         merged.requests = requests
-        merged.tasks.append(Task(next(self._numbers), merged, 0, merge_inputs(jobs)))
-        merged.unstarted.extend(merged.tasks)
         for job in jobs:
             job.merged_job = merged
-            self._queue.remove(job)
-        self._queue.add(merged)
+        return merged
 
     def _end_merged_requests(self, requests: dict[Job, int], merged: ItemLease, outcome: Outcome) -> None:
         for job in requests:
@@ -206,12 +202,13 @@ class StageScheduler:
         for job, first in requests.items():
             if job.lease not in self.jobs:  # the response to an earlier one has cancelled it
                 continue
-            timeout = job.options.timeout or job.pipeline.config.serving.timeout_ms / 1000
-            is_late = now + _TIMER_RESOLUTION_SECONDS >= job.arrival + timeout
             if outcome.answered:
                 copy_share(merged, first, job.lease)
                 self._end_job(job, outcome)
-            elif outcome.verdict is Verdict.TIMED_OUT and is_late:
+                continue
+            timeout = job.options.timeout or job.pipeline.config.serving.timeout_ms / 1000
+            is_late = now + _TIMER_RESOLUTION_SECONDS >= job.arrival + timeout
+            if outcome.verdict is Verdict.TIMED_OUT and is_late:
                 self._end_job(job, outcome)
             else:
                 job.runs_alone = True
@@ -227,6 +224,10 @@ class StageScheduler:
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 
+    def _create_tasks(self, job: Job) -> None:
+        for index, inputs in enumerate(job.lease.list_task_inputs()):
+            job.tasks.append(Task(next(self._numbers), job, index * job.lease.task_items, inputs))
+
     def _start_task(self, task: Task, worker: WorkerConnection) -> None:
         task.state = TaskState.SPLITTING
         worker.tasks[task.number] = task
@@ -237,7 +238,7 @@ class StageScheduler:
         else:
             task.row_signals.clear()  # a retry predicts every row again
             start = describe_start(
-                task, self._max_offer_rows, keeps_outputs=self._keeps_outputs, compares_rows=self._compares_rows
+                task, self._window.chunk_rows, keeps_outputs=self._keeps_outputs, compares_rows=self._compares_rows
             )
             worker.send(start)
 
@@ -253,7 +254,7 @@ class StageScheduler:
         elif len(job.lease.results) == len(job.tasks):
             self._end_job(job, job.outcome)
         elif self._is_batched:
-            job.unstarted.append(job.tasks[len(job.lease.results)])
+            # Slices run one after the other, so that other requests get their turn between them.
             self._queue.add(job)
 
     def _fail_task(self, task: Task, verdict: Verdict, message: str, item: int | None = None) -> None:
@@ -329,37 +330,42 @@ class StageScheduler:
             self._queue.add(task.job)
 
     def _start_queued_tasks(self) -> None:
-        if self._collector is None:
-            self._start_batch()
+        if self._queue.is_empty:
             return
+        retries, workers = self._queue.assign_retries(self._workers)
+        for task, worker in retries:
+            self._start_task(task, worker)
+        if self._batcher is not None:
+            self._start_batches(self._batcher, [worker for worker in workers if not worker.is_preprocessing])
+            return
+        for task, worker in self._queue.assign(workers):
+            self._start_task(task, worker)
+
+    def _start_batches(self, batcher: JobBatcher, idle_workers: list[WorkerConnection]) -> None:
+        """Give each idle worker a batch, as long as one is due."""
         if self._collection_timer is not None:
             self._collection_timer.cancel()
-        queued, now = self._queue.list_jobs(), self._loop.time()
-        start_time, count = self._collector.schedule(queued, now)
-        if start_time - now >= _TIMER_RESOLUTION_SECONDS:
-            self._collection_timer = self._loop.call_later(start_time - now, self._request_step)
-            return
+        now = self._loop.time()
+        while idle_workers:
+            queued = self._queue.list_jobs()
+            if not queued:
+                return
+            start_time, batch = batcher.plan_batch(queued, len(idle_workers), now)
+            if start_time - now >= _TIMER_RESOLUTION_SECONDS:
+                self._collection_timer = self._loop.call_later(start_time - now, self._request_step)
+                return
+            batcher.record_start(batch)
+            self._start_batch(batch, idle_workers.pop(0))
 
-        later = queued[count:]
-        for job in later:
+    def _start_batch(self, batch: Sequence[Job], worker: WorkerConnection) -> None:
+        for job in batch:
             self._queue.remove(job)
-        started = self._start_batch()
-        self._collector.record_start(started, sum(job.lease.rows for job in started))
-        for job in later:
-            self._queue.add(job)
-        if started and later:
-            self._request_step()
-
-    def _start_batch(self) -> list[Job]:
-        """Start the queued tasks that a worker can take, and return their requests."""
-        if self._max_merged_rows:
-            for jobs in list(group_requests(self._queue.list_jobs(), self._max_merged_rows)):
-                self._merge_requests(jobs)
-        started: list[Job] = []
-        for task, worker in self._queue.assign(self._workers):
-            self._start_task(task, worker)
-            started += task.job.requests or [task.job]
-        return started
+        for group in group_requests(batch, self._max_merged_rows):
+            job = group[0] if len(group) == 1 else self._merge_requests(group)
+            if not job.tasks:
+                self._create_tasks(job)
+            next_slice = job.tasks[len(job.lease.results)]
+            self._start_task(next_slice, worker)
 
     def _accept_offers(self) -> None:
         """Lease rows for the offers that the window allows.

@@ -33,7 +33,9 @@ class Job:
     wanted: frozenset[str]
     before_submit: Callable[[RowLease], None]
     tasks: list[Task] = field(default_factory=list)
+    """With batched transforms, it is empty until the job starts by itself."""
     unstarted: deque[Task] = field(default_factory=deque)
+    """Without batched transforms: the items that wait for a worker."""
     outcome: Outcome = COMPLETE
     """The outcomes of its rows so far, merged."""
     result_bytes: int = 0
@@ -45,6 +47,12 @@ class Job:
     """For a request: the merged job that holds its rows now."""
     runs_alone: bool = False
     """Whether its merged job has failed."""
+
+    @property
+    def next_rows(self) -> int:
+        """With batched transforms: the rows of its first slice that has no result."""
+        lease = self.lease
+        return min(lease.task_items, lease.rows - len(lease.results) * lease.task_items)
 
     def record_outcome(self, outcome: Outcome) -> None:
         """Merge the outcome of some rows. A member that is missing from any row is missing from the response."""

@@ -49,6 +49,16 @@ class WorkerConnection(asyncio.Protocol):
         self._decoder = FrameDecoder()
         self._outbox: list[Command] = []
 
+    @property
+    def is_preprocessing(self) -> bool:
+        """Whether it has a task that has offered no row yet, or an abandoned one that may still be running."""
+        return any(task.state is not TaskState.STREAMING for task in self.tasks.values())
+
+    @property
+    def is_retrying(self) -> bool:
+        """Whether it has a task during which another worker has died."""
+        return any(task.has_crashed for task in self.tasks.values())
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See `asyncio.Protocol`."""
         self._transport = cast(asyncio.Transport, transport)
@@ -78,14 +88,21 @@ class WorkerConnection(asyncio.Protocol):
         self._outbox = []
 
 
+Assignment = tuple[Task, WorkerConnection]
+
+
 class TaskQueue:
     """The tasks that wait for a worker. Requests of equal priority take turns, item by item."""
 
-    def __init__(self, *, is_batched: bool) -> None:
-        self._is_batched = is_batched
+    def __init__(self) -> None:
         self._jobs: dict[int, dict[Job, None]] = {}
         """By priority: an ordered set."""
         self._retries: deque[Task] = deque()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing waits for a worker."""
+        return not self._jobs and not self._retries
 
     def add(self, job: Job) -> None:
         """Queue the unstarted tasks of a job."""
@@ -99,18 +116,23 @@ class TaskQueue:
             self._jobs.pop(job.options.priority, None)
 
     def list_jobs(self) -> list[Job]:
-        """Return the jobs that have unstarted tasks."""
-        return [job for jobs in self._jobs.values() for job in jobs]
+        """Return the jobs that have unstarted tasks, in the order in which they are served."""
+        jobs: list[Job] = []
+        for priority in self._list_priorities():
+            jobs += self._jobs[priority]
+        return jobs
+
+    def _list_priorities(self) -> list[int]:
+        return sorted(self._jobs, key=lambda priority: (priority == 0, priority))
 
     def add_retry(self, task: Task) -> None:
         """Queue a task whose worker died. It gets a worker to itself, so that it cannot crash other tasks again."""
         self._retries.append(task)
 
-    def assign(self, workers: list[WorkerConnection]) -> Iterator[tuple[Task, WorkerConnection]]:
-        """Remove and yield tasks with their workers. The caller starts each one before it takes the next."""
-        if not self._jobs and not self._retries:
-            return
-        workers = [worker for worker in workers if not any(task.has_crashed for task in worker.tasks.values())]
+    def assign_retries(self, workers: list[WorkerConnection]) -> tuple[list[Assignment], list[WorkerConnection]]:
+        """Remove and return the retries that can start, and the workers that are left for others, by their load."""
+        assigned = []
+        workers = [worker for worker in workers if not worker.is_retrying]
         workers.sort(key=lambda worker: len(worker.tasks))
         while self._retries and workers:
             if self._retries[0].state is TaskState.ENDED:
@@ -119,7 +141,11 @@ class TaskQueue:
             reserved = workers.pop(0)
             if reserved.tasks:  # it gets nothing new until it is empty
                 break
-            yield self._retries.popleft(), reserved
+            assigned.append((self._retries.popleft(), reserved))
+        return assigned, workers
+
+    def assign(self, workers: list[WorkerConnection]) -> Iterator[Assignment]:
+        """Remove and yield items with their workers. The caller starts each one before it takes the next."""
         while self._jobs:
             choice = self._choose(workers)
             if choice is None:
@@ -138,7 +164,7 @@ class TaskQueue:
         if not available:
             return None
         worker = min(available, key=loads.__getitem__)
-        for priority in sorted(self._jobs, key=lambda priority: (priority == 0, priority)):
+        for priority in self._list_priorities():
             for job in self._jobs[priority]:
                 # Two large items would need twice the memory, and leave small ones no thread.
                 if not loads[worker].heavy or not job.unstarted[0].has_large_inputs:
@@ -146,13 +172,9 @@ class TaskQueue:
         return None
 
     def _measure_load(self, worker: WorkerConnection) -> _Load:
-        if self._is_batched:
-            return _Load(0, 0, len(worker.tasks))
         splitting = [task for task in worker.tasks.values() if task.state is TaskState.SPLITTING]
         heavy = sum(task.is_bulk for task in worker.tasks.values()) + sum(task.has_large_inputs for task in splitting)
         return _Load(heavy, len(splitting), len(worker.tasks))
 
     def _has_capacity(self, load: _Load) -> bool:
-        if self._is_batched:  # the worker forms its batches from all requests that it has
-            return True
         return load.heavy < _MAX_HEAVY and load.splitting < _MAX_SPLITTING and load.tasks < _MAX_TASKS

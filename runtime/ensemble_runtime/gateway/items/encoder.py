@@ -51,6 +51,8 @@ class ItemEncoder(ResponseEncoder):
         """The media type of each output that is a file."""
         self._json_outputs = frozenset(spec.name for spec in outputs if spec.is_json)
         self._has_fixed_shapes = all(spec.fixed and not spec.is_file and not spec.is_json for spec in outputs)
+        if not self._has_fixed_shapes:
+            self._plain_output = None
         self._has_prediction_log = config.serving.prediction_log is not None
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:

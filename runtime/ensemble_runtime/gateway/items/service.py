@@ -31,6 +31,7 @@ class ItemService(InferenceService):
         self.inputs = pipeline.config.request_signature.inputs
         self.value_check = ValueCheck(self.inputs)
         self._unpadded_inputs = [index for index, spec in enumerate(self.inputs) if spec.is_unpadded]
+        self._itemsizes = [spec.itemsize for spec in self.inputs]
         self.always_stages = True
         self.progress = ProgressTable()
 
@@ -50,12 +51,12 @@ class ItemService(InferenceService):
         """
         if not self._was_ready:
             self._check_ready()
-        file_bytes = request.file_bytes if isinstance(request, FileRequest) else {}
-        shapes = [None if index in file_bytes else shape for index, shape in enumerate(request.shapes)]
-        sizes = [
-            file_bytes.get(index, request.rows * prod(shape) * self.inputs[index].itemsize)
-            for index, shape in enumerate(request.shapes)
-        ]
+        shapes: list[tuple[int, ...] | None] = list(request.shapes)
+        sizes = [request.rows * prod(shape) * self._itemsizes[index] for index, shape in enumerate(request.shapes)]
+        if isinstance(request, FileRequest):
+            for index, size in request.file_bytes.items():
+                shapes[index] = None
+                sizes[index] = size
         for index in self._unpadded_inputs:
             sizes[index] = _measure_texts(request, index)
         pipeline = cast("ItemPipeline", self.pipeline)

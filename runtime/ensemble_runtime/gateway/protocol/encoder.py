@@ -104,7 +104,7 @@ class ResponseEncoder:
         self._is_bf16 = tuple(spec.datatype is Datatype.BF16 for spec in self._specs)
         self._max_inline_rows = min(map(_count_inline_rows, self._specs))
         """A response with this many rows in all its outputs is small, whichever outputs they are."""
-        self._plain_output = None if outputs else _find_plain_output(self._specs)
+        self._plain_output = _find_plain_output(self._specs)
         """The name of the first output, if orjson can serialize it straight from the arena."""
         self._plain_suffix = b',"parameters":%b}' % orjson.dumps(self._revision) if self._revision else b"}"
 
@@ -164,7 +164,9 @@ class ResponseEncoder:
             return None
         if self._plain_output is None or len(request.outputs) != 1 or request.outputs[0].name != self._plain_output:
             return None
-        rows = lease.output(0)[:, -1] if request.outputs[0].is_flattened else lease.output(0)
+        rows = lease.output(0)
+        if request.outputs[0].is_flattened:
+            rows = np.asarray(rows)[:, -1]  # the results of items are a list
         values = orjson.dumps(np.ascontiguousarray(rows, self._types[0]), option=orjson.OPT_SERIALIZE_NUMPY)
         if values.find(b"null") >= 0:  # NaN is an error
             return None

@@ -1,9 +1,9 @@
-"""Runs batched transforms. The items of all requests that arrive during one call form the next batch."""
+"""Runs batched transforms. The tasks that arrive together are a batch; see `dispatch.stage.batching`."""
 
 from __future__ import annotations
 
 import queue
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -56,18 +56,15 @@ class BatchRunner:
             self._waiting.put(deferred)
 
     def preprocess_forever(self) -> None:
-        """Preprocess what is waiting, as soon as the previous batch is done."""
+        """Preprocess each batch that the gateway sends."""
         while True:
-            commands = self._waiting.get()
-            while not self._waiting.empty():
-                commands += self._waiting.get()
-            starts = self._apply_drops(commands)
+            starts = self._apply_drops(self._waiting.get())
             self._session.count_items(sum(count_rows(start.inputs) for start in starts))
-            for batch in _form_batches(starts):
+            for batch in _split_by_shapes(starts):
                 self._session.send(*self._preprocess(batch))
 
     def _apply_drops(self, commands: Sequence[Start | Drop]) -> list[Start]:
-        """End the dropped tasks, and return those to start. Under overload, expired requests then cost nothing."""
+        """End the dropped tasks, and return those to start."""
         starts = {command.task: command for command in commands if isinstance(command, Start)}
         for task in [command.task for command in commands if isinstance(command, Drop)]:
             if task in starts or task in self._steps:
@@ -91,7 +88,10 @@ class BatchRunner:
         first = 0
         for start in batch:
             count = count_rows(start.inputs)
-            self._steps[start.task] = [slice_rows(step, first, count) for step in steps]
+            if len(batch) == 1:  # `merge` gets the very objects of `preprocess`, so a transform can reuse its work
+                self._steps[start.task] = steps
+            else:
+                self._steps[start.task] = [slice_rows(step, first, count) for step in steps]
             if start.is_merged:
                 self._merged_tasks.add(start.task)
             needs_members = self._chain.reads_members or any(map(is_member_output, start.wanted))
@@ -147,19 +147,12 @@ class BatchRunner:
         return [Filled(task), Finished(task, None)]
 
 
-def _form_batches(starts: Sequence[Start]) -> Iterator[list[Start]]:
-    """Group requests by their shapes. A batch holds at most `max_rows` items, unless one request has more."""
-    batches: dict[Shapes, list[Start]] = {}
-    sizes: dict[Shapes, int] = {}
+def _split_by_shapes(starts: Sequence[Start]) -> list[list[Start]]:
+    """Return the groups of tasks whose inputs can be concatenated."""
+    groups: dict[Shapes, list[Start]] = {}
     for start in starts:
-        shapes = _list_shapes(start.inputs)
-        count = count_rows(start.inputs)
-        if shapes in batches and sizes[shapes] + count > start.max_rows:
-            yield batches.pop(shapes)
-            del sizes[shapes]
-        batches.setdefault(shapes, []).append(start)
-        sizes[shapes] = sizes.get(shapes, 0) + count
-    yield from batches.values()
+        groups.setdefault(_list_shapes(start.inputs), []).append(start)
+    return list(groups.values())
 
 
 def _list_shapes(batch: Tensors) -> Shapes:
