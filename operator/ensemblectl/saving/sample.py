@@ -20,9 +20,9 @@ from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.tables.blocks import encode_frame
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS
 from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
-from ensemble_runtime.tables.frames import encode_frame
 from ensemble_runtime.tables.json_values import dump_json, list_json_leaves
 from ensemble_runtime.tables.value_types import Null
 from ensemble_runtime.transforms.base import Array

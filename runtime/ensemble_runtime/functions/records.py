@@ -5,17 +5,20 @@ from __future__ import annotations
 import os
 import tempfile
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.functions.layout import Form, Leaf, Record
+from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.functions.values import decode_leaf
-from ensemble_runtime.tables.frames import decode_values, to_pandas
-from ensemble_runtime.transforms.base import Array, Tensors, take_row
+from ensemble_runtime.tables.blocks import decode_frame
+from ensemble_runtime.tables.frames import decode_values, group_rows
+from ensemble_runtime.transforms.base import Array, Tensors, TransformError, take_row
+from ensemble_runtime.transforms.chain import count_rows
 
 
 class Items:
@@ -33,14 +36,6 @@ class Items:
         self._frame: Any = None
         self.close = weakref.finalize(self, _delete_files, self._paths)
 
-    def has_tensors(self, tensors: Tensors) -> bool:
-        """Return whether these tensors are views of the same memory as this object's."""
-        for name, own in self.tensors.items():
-            other = tensors[name]
-            if other.shape != own.shape or other.ctypes.data != own.ctypes.data:
-                return False
-        return True
-
     def make_record(self) -> dict[Any, Any]:
         """Return the first item as a record."""
         values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self._layout.columns}
@@ -49,14 +44,14 @@ class Items:
 
     def make_frame(self) -> Any:
         """Return the items as a DataFrame with the sample's dtypes."""
-        import pandas
-
         if self._frame is not None:
             return self._frame.copy()
-        series = {column.name: to_pandas(column, column.select(self.tensors)) for column in self._layout.columns}
+        frame = decode_frame(self._layout.columns, self.tensors)
         for leaf in self._layout.leaves:
-            series[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
-        frame = pandas.DataFrame({name: series[name] for name in self._layout.names})
+            frame[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
+        names = list(self._layout.names)
+        if frame.columns.tolist() != names:
+            frame = frame.reindex(columns=names)
         has_containers = self._layout.leaves or any(column.value_type for column in self._layout.columns)
         if has_containers:  # copies would share the objects in their cells
             return frame
@@ -79,6 +74,30 @@ class Items:
         self._paths[key] = Path(name)
         with os.fdopen(descriptor, "wb") as file:
             file.write(content.data)
+
+
+class RecordBatch:
+    """The records of several requests, in groups that get the same dtypes."""
+
+    def __init__(self, layout: Record, tensors: Tensors) -> None:
+        self.tensors = tensors
+        self._groups = group_rows(layout.columns, tensors)
+        if self._groups is None:
+            self._items = [Items(layout, tensors)]
+        else:
+            self._items = [Items(layout, select_rows(tensors, rows)) for rows in self._groups]
+
+    def map_groups(self, function: Callable[[Items, Tensors], dict[str, Array]], outputs: Tensors) -> Tensors:
+        """Apply a function to each group and its rows of `outputs`, and return the results in the records' order."""
+        if self._groups is None:
+            return function(self._items[0], outputs)
+        results = []
+        for rows, items in zip(self._groups, self._items, strict=True):
+            result = function(items, select_rows(outputs, rows))
+            if count_rows(result) != len(rows):
+                raise TransformError(f"a function returned {count_rows(result)} rows for {len(rows)} records")
+            results.append(result)
+        return concatenate(results, self._groups)
 
 
 def _delete_files(paths: dict[tuple[str, int], Path]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import zipfile
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import product, starmap
@@ -18,14 +19,12 @@ from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, FunctionLayout, MemberLayout
-from ensemble_runtime.functions.member import concatenate, select_rows
-from ensemble_runtime.functions.records import Items, select_arguments
+from ensemble_runtime.functions.records import Items, RecordBatch, select_arguments
 from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result, split_result
 from ensemble_runtime.functions.results import read_results
 from ensemble_runtime.functions.selection import ColumnCopy
 from ensemble_runtime.functions.structures import flatten_arguments, pad_rows, rebuild, serialize, to_array
 from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
-from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.transforms.base import (
     Array,
     BatchTransform,
@@ -45,6 +44,7 @@ logger = logging.getLogger(__name__)
 
 _SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
 _MAX_KEPT_RECORDS = 1024
+_MAX_KEPT_BATCHES = 4
 
 
 class _RejectedByFunctionError(InvalidItemError):
@@ -113,8 +113,10 @@ class _Functions(Transform[FunctionsOptions]):
             rows |= _encode_arguments(layout, arguments)
         if self.layout.packs_rows:
             rows = {name: values[np.newaxis] for name, values in rows.items()}
-        for member in self.layout.members:
-            self._check_row_count(member, rows, items.count)
+        has_one_row_per_record = all(values.shape[:1] == (items.count,) for values in rows.values())
+        if not has_one_row_per_record:
+            for member in self.layout.members:
+                self._check_row_count(member, rows, items.count)
         if self.options.postprocess and len(set(map(len, rows.values()))) > 1:
             raise TransformError("the members get different numbers of rows, which a rule cannot combine")
         for name, values in rows.items():
@@ -250,37 +252,29 @@ def _check_shape(source: str, shape: tuple[int, ...], spec: ItemSpec) -> None:
 class _BatchedFunctions(_Functions, BatchTransform[FunctionsOptions]):
     """Runs the functions once for the records of many requests."""
 
-    _latest: Items | None = None
-    """The last small batch. Its DataFrame takes longer to build than most functions run, so `merge` reuses it."""
+    def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
+        super().__init__(options, context)
+        self._recent: deque[RecordBatch] = deque(maxlen=_MAX_KEPT_BATCHES)
+        """The latest small batches, whose DataFrames `merge` reuses."""
 
     def preprocess(self, inputs: Tensors) -> Tensors:
-        return self._map_groups(inputs, {}, lambda items, _: self.make_rows(items))
+        record = self.layout.record
+        batch = RecordBatch(record, inputs)
+        is_small = not record.leaves and count_rows(inputs) <= _MAX_KEPT_RECORDS
+        if is_small and self._last_function is not None:
+            self._recent.append(batch)
+        return batch.map_groups(lambda items, _: self.make_rows(items), {})
 
     def merge(self, inputs: Tensors, outputs: Tensors) -> Tensors:
         if self._last_function is None:
             return outputs
-        latest = self._latest
-        if latest is not None and latest.has_tensors(inputs):
-            return self.make_results(latest, outputs)
-        return self._map_groups(inputs, outputs, self.make_results)
+        return self._find_batch(inputs).map_groups(self.make_results, outputs)
 
-    def _map_groups(
-        self, inputs: Tensors, outputs: Tensors, function: Callable[[Items, Tensors], dict[str, Array]]
-    ) -> Tensors:
-        """Apply a function to each group of records that get the same dtypes."""
-        record = self.layout.record
-        groups = group_rows(record.columns, inputs)
-        if groups is None:
-            items = Items(record, inputs)
-            if not outputs and not record.leaves and items.count <= _MAX_KEPT_RECORDS:
-                self._latest = items
-            return function(items, outputs)
-        results = []
-        for rows in groups:
-            results.append(function(Items(record, select_rows(inputs, rows)), select_rows(outputs, rows)))
-            if count_rows(results[-1]) != len(rows):
-                raise TransformError(f"a function returned {count_rows(results[-1])} rows for {len(rows)} records")
-        return concatenate(results, groups)
+    def _find_batch(self, inputs: Tensors) -> RecordBatch:
+        for batch in self._recent.copy():  # `preprocess` runs in another thread
+            if batch.tensors is inputs:
+                return batch
+        return RecordBatch(self.layout.record, inputs)
 
 
 class ItemFunctions(_Functions):

@@ -7,7 +7,7 @@ from typing import Any
 
 from ensemble_runtime.functions.layout import Form, Leaf, Value
 from ensemble_runtime.functions.structures import find_form, rebuild, to_array
-from ensemble_runtime.tables.frames import encode_frame, to_pandas
+from ensemble_runtime.tables.blocks import decode_frame, encode_frame
 from ensemble_runtime.transforms.base import Array, Tensors
 
 DEFAULT_RESULT = "prediction"
@@ -44,9 +44,7 @@ def decode_value(layout: Value, tensors: Tensors) -> Any:
 def decode_leaf(leaf: Leaf, tensors: Tensors) -> Any:
     """Return an array or a table from its tensors, as a copy."""
     if leaf.columns:
-        import pandas
-
-        frame = pandas.DataFrame({column.name: to_pandas(column, column.select(tensors)) for column in leaf.columns})
+        frame = decode_frame(leaf.columns, tensors)
         return frame.iloc[:, 0] if leaf.form is Form.SERIES else frame
     values = to_array(tensors[leaf.tensor]).astype(leaf.dtype)
     if leaf.form is Form.TORCH:

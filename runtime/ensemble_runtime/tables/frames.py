@@ -20,17 +20,13 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.tables.column_values import Array, convert_column
+from ensemble_runtime.tables.column_values import Array
 from ensemble_runtime.tables.frame_columns import (
     INTEGER_DTYPES,
-    NUMBERS_SUFFIX,
-    Column,
     FrameColumn,
     InputColumn,
     flatten_inputs,
-    group_by_tensor,
 )
-from ensemble_runtime.tables.json_values import dump_json
 from ensemble_runtime.tables.value_types import load_value, parse_timestamp, resolve_null
 
 _PARSERS: dict[ColumnType | None, Callable[[str], Any]] = {
@@ -41,31 +37,9 @@ _PARSERS: dict[ColumnType | None, Callable[[str], Any]] = {
 _UTC_OFFSET = re.compile(r"T.*([+-]\d\d:\d\d)$")
 _MAX_INT64 = 2**63
 _ZONED_DTYPE = re.compile(r"datetime64\[\w+, (?P<zone>.+)\]|timestamp\[\w+, tz=(?P<arrow_zone>.+)\]\[pyarrow\]")
-_FLOAT_DTYPES = frozenset(("float16", "float32", "float64"))
+FLOAT_DTYPES = frozenset(("float16", "float32", "float64"))
 _IRREGULAR_DTYPES = {1: "float64", 2: "int64"}
 """The dtype of an integer column with a null, and with a value beyond its own dtype; see `_find_dtype_keys`."""
-
-
-def encode_frame(columns: Sequence[Column], frame: Any) -> dict[str, Array]:
-    """Return the tensors of a DataFrame that has these columns. Texts are arrays of `str` objects.
-
-    Raises:
-        ColumnValueError: A value does not have its column's type.
-    """
-    tensors = {}
-    for tensor, own in group_by_tensor(columns).items():
-        if tensor.endswith(NUMBERS_SUFFIX):
-            positions = [frame.columns.get_loc(column.name) for column in own]
-            tensors[tensor] = frame.take(positions, axis=1).to_numpy(np.float64, na_value=np.nan)
-            continue
-        spelled = []
-        for column in own:
-            values = frame[column.name].to_numpy(object)
-            if column.value_type is not None:
-                values = np.array([dump_json(value, allow_nan=True) for value in frame[column.name].tolist()], object)
-            spelled.append(convert_column(str(column.name), values, column.type, "BYTES"))
-        tensors[tensor] = np.stack(spelled, axis=1)
-    return tensors
 
 
 def parse_value(text: str, column_type: ColumnType | None) -> Any:
@@ -80,7 +54,7 @@ def decode_values(column: FrameColumn, elements: Array) -> list[Any]:
         return [null if math.isnan(number) else _convert_number(column, number) for number in elements.tolist()]
 
     spellings = elements.tolist()
-    if elements.dtype.kind != "S":  # `encode_frame` returns strings
+    if elements.dtype.kind != "S":  # `blocks.encode_frame` returns strings
         spellings = [text.encode() if isinstance(text, str) else text for text in spellings]
     parse = _get_parser(column)
     null_element = column.null_element
@@ -146,7 +120,7 @@ def _to_recorded_dtype(column: FrameColumn, elements: Array) -> Any:
     import pandas
 
     is_number = elements.dtype.kind == "f"
-    if is_number and column.dtype in _FLOAT_DTYPES:
+    if is_number and column.dtype in FLOAT_DTYPES:
         return elements.astype(column.dtype)
     if is_number and column.dtype in INTEGER_DTYPES:
         keys = _find_dtype_keys(column, elements)

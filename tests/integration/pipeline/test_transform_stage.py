@@ -368,7 +368,7 @@ async def serve_batches(client: Any, log: str) -> None:
     slow = asyncio.create_task(stage.check(make_item(1, seconds=0.7), sign=-1))
     await client.until(lambda: len(read_batch_sizes()) > calls)
     lease, _ = stage.submit(make_item(1), make_item(2), make_item(3))
-    await asyncio.sleep(0)  # the scheduler sends it
+    await asyncio.sleep(0)  # the scheduler takes a step
     stage.pipeline.cancel(lease)
     await slow
     await stage.check(make_item(3), sign=-1)
