@@ -26,7 +26,7 @@ def write_weights(file: Path, report: EvaluationReport) -> bool:
     """
     if not has_better_weights(report):
         reason = report.get("subsetsSkipped") or report.get("weightsSkipped") or "no weights are significantly better"
-        note(f"{file} is unchanged: {reason}")
+        note(f"the weights in {file} are unchanged: {reason}")
         return False
     fitted = report["weights"]
     divisor = math.gcd(*fitted["members"].values())
