@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -67,6 +67,10 @@ def _has_floats(values: Array) -> bool:
     return values.dtype.kind == "f" and values.size > 0
 
 
+def _select_floats(leaves: Leaves) -> Leaves:
+    return {path: values for path, values in leaves.items() if _has_floats(values)}
+
+
 def _measure_scale(sample: Sequence[Array]) -> _Scale:
     is_elementwise = len(sample) >= SCALE_ROWS and len({values.shape for values in sample}) == 1
     joined = np.stack(sample) if is_elementwise else np.concatenate(sample, axis=None)
@@ -88,9 +92,18 @@ class ResultComparator:
         self._sampled_bytes = 0
         self._scales: dict[Path, _Scale] | None = None
 
+    def set_scales(self, sample: Iterable[Leaves]) -> None:
+        """Take the scales from other records, so that `compare` counts every record."""
+        for leaves in sample:
+            if self._scales is not None:
+                break
+            self._add_to_sample(_select_floats(leaves))
+        if self._scales is None:
+            self._measure_scales()
+
     def compare(self, expected: Leaves, actual: Leaves) -> Share:
         """Compare one record. The first ones that have floats only set their scale."""
-        floats = {path: values for path, values in expected.items() if _has_floats(values)}
+        floats = _select_floats(expected)
         if self._scales is None and (floats or self._sampled_records):
             self._add_to_sample(floats)
             return Share()
@@ -105,8 +118,11 @@ class ResultComparator:
             self._sample[path].append(values)
             self._sampled_bytes += values.nbytes
         if self._sampled_records >= SCALE_ROWS or self._sampled_bytes >= SCALE_BYTES:
-            self._scales = {path: _measure_scale(sample) for path, sample in self._sample.items() if len(sample) > 1}
-            self._sample.clear()
+            self._measure_scales()
+
+    def _measure_scales(self) -> None:
+        self._scales = {path: _measure_scale(sample) for path, sample in self._sample.items() if len(sample) > 1}
+        self._sample.clear()
 
     def _is_close(self, path: Path, expected: Array, actual: Array) -> bool:
         if expected.shape != actual.shape:
