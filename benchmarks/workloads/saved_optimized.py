@@ -42,7 +42,7 @@ SEEN_PHOTOS = 500
 UNSEEN_PHOTOS = 300
 SAMPLE_PHOTOS = 4
 CONNECTIONS = 8
-PEER_BATCHES = (1, 4)
+PEER_BATCHES = (2, 4)
 HEADER = ("server", "photos/s", "p50, ms", "p99, ms", "responses", "our photos/s, as a ratio", "our p99, as a ratio")
 
 

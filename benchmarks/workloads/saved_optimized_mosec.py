@@ -23,11 +23,9 @@ class Classifier(Worker):
         networks = functions.load_networks().values()
         self._networks = [network.to(memory_format=torch.channels_last) for network in networks]
 
-    def forward(self, data: list[np.ndarray] | np.ndarray) -> list[int] | int:
-        """Return the class of each photo. With batches of 1, mosec passes and expects no list."""
-        if isinstance(data, list):
-            return functions.classify_photos(self._networks, data)
-        return functions.classify_photos(self._networks, [data])[0]
+    def forward(self, data: list[np.ndarray]) -> list[int]:
+        """Return the class of each photo of a batch."""
+        return functions.classify_photos(self._networks, data)
 
 
 if __name__ == "__main__":
