@@ -62,12 +62,11 @@ def test_tensor_beside_json_must_agree_too():
     assert agreement.find_agreeing_rows(expected, actual).tolist() == [True, False, False]
 
 
-def test_values_of_varying_shape_have_a_scale_for_each_fixed_position():
-    sample = to_ragged(*(np.outer([1, 1000], np.linspace(0, 1, size)) for size in (0, 5, 9)))
-    agreement = make_agreement((ItemSpec(name="peaks", datatype="FP64", shape=(2, -1)),), [sample])
-    peak = [[0.5], [500]]
-    expected = to_ragged([[], []], peak, peak, peak, peak)
-    actual = to_ragged([[], []], [[0.502], [502]], [[0.6], [500]], np.tile(peak, 2), [[np.nan], [500]])
+def test_values_of_varying_shape_have_a_tolerance():
+    sample = to_ragged(*(np.linspace(0, 1, size) for size in (0, 5, 9)))
+    agreement = make_agreement((ItemSpec(name="peaks", datatype="FP64", shape=(-1,)),), [sample])
+    expected = to_ragged([], [0.5], [0.5], [0.5], [0.5])
+    actual = to_ragged([], [0.502], [0.504], [0.5, 0.5], [np.nan])
     assert agreement.find_agreeing_rows([expected], [actual]).tolist() == [True, True, False, False, False]
 
 
