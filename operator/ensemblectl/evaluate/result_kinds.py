@@ -11,7 +11,7 @@ from ensemblectl.data.labels import Array, HeldOutSet
 from ensemblectl.messages import note
 
 _MAX_CLASSES = 20
-"""Integers with more distinct labels are taken for counts."""
+"""Integers with more distinct labels are taken for counts, unless most of those labels are predicted exactly."""
 
 
 def infer_result_kind(held_out: HeldOutSet, results: Array) -> HeldOutSet:
@@ -20,12 +20,24 @@ def infer_result_kind(held_out: HeldOutSet, results: Array) -> HeldOutSet:
     output = held_out.output
     if not isinstance(labels, np.ndarray) or results.ndim > 2:
         return held_out
-    if output.labels and len(set(labels.ravel().tolist())) <= _MAX_CLASSES:
+    if output.labels and _are_classes(labels.ravel(), results.ravel()):
         note(f"result '{output.name}' is scored as a class, judging by the labels; its `kind` overrides that")
         return replace(held_out, output=output.model_copy(update={"rule": Rule.HARD_VOTE}))
     kind = _guess_kind(labels, results.reshape(len(results), -1))
     note(f"result '{output.name}' is scored as {kind.value}, judging by the labels; its `kind` overrides that")
     return replace(held_out, output=output.model_copy(update={"kind": kind}))
+
+
+def _are_classes(labels: Array, results: Array) -> bool:
+    distinct = set(labels.tolist())
+    if len(distinct) <= _MAX_CLASSES:
+        return True
+    if labels.size != results.size or labels.dtype.kind not in "iuf":
+        return False
+    # Each distinct label weighs the same, because counts often have many zeros, which are easy to predict.
+    _, groups, sizes = np.unique(labels, return_inverse=True, return_counts=True)
+    recalls = np.bincount(groups, labels == results) / sizes
+    return bool(recalls.mean() > 0.5)
 
 
 def _guess_kind(labels: Array, results: Array) -> OutputKind:
