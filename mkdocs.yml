@@ -6,7 +6,7 @@ strict: true
 theme:
   name: material
   font: false # the site loads nothing from other hosts
-  features: [content.code.copy, navigation.sections, navigation.footer, search.highlight, search.suggest]
+  features: [content.code.copy, navigation.tabs, navigation.sections, navigation.footer, search.highlight, search.suggest]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
@@ -110,7 +110,7 @@ nav:
   - Reference:
       - reference/manifest.md
       - reference/combinations.md
-      - reference/cli.md
+      - CLI: reference/cli.md
       - reference/helm-values.md
       - reference/inference-api.md
       - reference/formats.md
