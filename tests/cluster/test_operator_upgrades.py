@@ -174,7 +174,7 @@ def test_autoscaled_ensemble_is_managed_after_the_documented_downgrade(
     space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     previous = sources(BEFORE_AUTOSCALING)
-    guide = (ROOT / "docs" / "lifecycle/cluster/upgrade.md").read_text()
+    guide = (ROOT / "docs" / "reference/older-releases.md").read_text()
     (patch,) = re.findall(r"kubectl patch ie NAME --type merge --patch '(.+)'", guide)
     with running(space, ROOT, ROOT / "crds", monkeypatch):
         space.apply("e", **ONE, objective={"p99Ms": 250}, autoscaling={"minReplicas": 3, "maxDevices": 4})

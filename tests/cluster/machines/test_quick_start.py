@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 import yaml
 
+from support.manual.pages import Page
 from support.testbed import images
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
-from support.testbed.operating import Space
+from support.testbed.operating import A100, Space
 from support.testbed.quick_start import ENSEMBLE, KUBERNETES, MEMBERS, QuickStart
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
@@ -30,9 +31,24 @@ def quick_start(machines: Machines, cluster: Cluster, room: str, tmp_path: Path)
     quick_start.clear()
 
 
+@pytest.fixture
+def without_gpus(machines: Machines) -> Iterator[None]:
+    """Hide the simulated GPUs. kind has none, and the page would show their failed profiling pods."""
+    label = "nvidia.com/gpu.product"
+    nodes = machines.plane.kubectl("get", "nodes", "-l", label, "-o", "name").split()
+    machines.plane.kubectl("label", *nodes, f"{label}-")
+    yield
+    machines.plane.kubectl("label", *nodes, f"{label}={A100}")
+
+
+@pytest.mark.usefixtures("without_gpus")
 def test_tutorial_serves_digits_and_rolls_out_a_change(quick_start: QuickStart) -> None:
     printed = {}
     quick_start.follow(printed.__setitem__)
+    for step in Page("docs/start/kubernetes.md").read_steps():
+        if step.output is not None:
+            keep = r"^Plan[\s\S]*?^bottleneck.*|^What to do[\s\S]*" if "explain" in step.text else None
+            step.show(printed[step.text], replace={quick_start.namespace: "default"}, keep=keep)
     assert "mlp" in printed["kubectl ensemble explain digits"]
     held_out = quick_start.held_out()
     answers = quick_start.ask(held_out)
