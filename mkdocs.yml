@@ -103,25 +103,37 @@ nav:
           - lifecycle/retrain/analyze-a-change.md
           - lifecycle/retrain/shadow.md
       - Monitor:
+          - lifecycle/monitor/status.md
           - lifecycle/monitor/monitor.md
           - lifecycle/monitor/log-predictions.md
           - lifecycle/monitor/troubleshooting.md
           - lifecycle/monitor/troubleshoot-save.md
   - Reference:
-      - reference/manifest.md
-      - reference/combinations.md
-      - CLI: reference/cli.md
-      - reference/helm-values.md
-      - reference/inference-api.md
-      - reference/formats.md
-      - reference/data-files.md
-      - reference/tolerances.md
-      - reference/python-api.md
-      - reference/records.md
-      - reference/metrics.md
-      - reference/pods.md
-      - runtime.md
-      - reference/glossary.md
+      - Commands and manifests:
+          - reference/manifest.md
+          - reference/combinations.md
+          - CLI: reference/cli.md
+          - reference/python-api.md
+          - runtime.md
+          - reference/glossary.md
+      - Requests and data:
+          - reference/inference-api.md
+          - reference/gateway-limits.md
+          - reference/records.md
+          - reference/data-files.md
+      - Models:
+          - reference/formats.md
+          - reference/tolerances.md
+      - Clusters:
+          - reference/helm-values.md
+          - reference/conditions.md
+          - reference/rollouts.md
+          - reference/pods.md
+          - reference/inventory.md
+          - reference/model-sources.md
+          - reference/images.md
+          - reference/metrics.md
+          - reference/older-releases.md
   - Design:
       - design/architecture.md
       - design/life-of-a-request.md

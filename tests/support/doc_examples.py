@@ -25,22 +25,8 @@ CHECKED_IN = {
 }
 """The test file that runs or parses the console commands of each program."""
 
-FIRST_TUTORIAL = "docs/start/first-ensemble.md"
 KIND_TUTORIAL = "docs/start/kubernetes.md"
-HUB_TUTORIAL = "docs/recipes/hugging-face.md"
-BLEND_TUTORIAL = "docs/recipes/tabular-blend.md"
-NNUNET_TUTORIAL = "docs/recipes/nnunet.md"
-AUTOGLUON_TUTORIAL = "docs/recipes/autogluon.md"
 SAVE_TUTORIAL = "docs/recipes/tables.md"
-TUTORIALS = (
-    FIRST_TUTORIAL,
-    SAVE_TUTORIAL,
-    KIND_TUTORIAL,
-    HUB_TUTORIAL,
-    BLEND_TUTORIAL,
-    NNUNET_TUTORIAL,
-    AUTOGLUON_TUTORIAL,
-)
 INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 

@@ -17,16 +17,10 @@ from typing import Any
 import numpy as np
 import onnx
 import pytest
-import sklearn
 from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
-from support.doc_examples import (
-    CHECKED_IN,
-    TUTORIALS,
-    Command,
-    typed,
-)
+from support.doc_examples import CHECKED_IN, KIND_TUTORIAL, Command, typed
 from support.language_models import write_repository
 from support.manual.capture import find_scenarios
 
@@ -44,11 +38,14 @@ PORT = "8000"
 SERVED = {"patients.csv": "patients.onnx", "photos/": "photos.onnx"}
 """For pages that start no server: the data file, and the member of the ensemble that receives it."""
 
+FOLLOWED_ELSEWHERE = {KIND_TUTORIAL, *find_scenarios()} - {"README.md"}
+"""The README's scenarios follow only its path with `save`."""
+
 MINE = [
     command
     for command in typed()
     if CHECKED_IN.get(command.program) == f"tests/integration/cli/{Path(__file__).name}"
-    and command.page not in (*TUTORIALS, *find_scenarios())
+    and command.page not in FOLLOWED_ELSEWHERE
     and not " ".join(command.words).startswith(tuple(TYPED_ELSEWHERE))
 ]
 
@@ -85,7 +82,6 @@ class Terminal:
             "XDG_CACHE_HOME": str(folder.parent / "cache"),
             "COLUMNS": "200",
             "HF_HOME": os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")),
-            "VIRTUAL_ENV": str(Path(sklearn.__file__).parents[4]),
         }
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))

@@ -11,7 +11,7 @@ import typer
 
 from ensemble_runtime.__main__ import _build_parser
 from ensemblectl.cli import kubectl, main
-from support.doc_examples import CHECKED_IN, PAGES, ROOT, TUTORIALS, Command, mentioned, typed
+from support.doc_examples import CHECKED_IN, KIND_TUTORIAL, PAGES, ROOT, Command, mentioned, typed
 from support.installations import list_requirements
 from support.manual.capture import find_scenarios
 
@@ -34,8 +34,8 @@ def of(*programs: str) -> list[Any]:
 
 
 def test_every_program_is_checked_or_exempt() -> None:
-    """Tutorials and pages with scenarios have tests of their own, which run their commands."""
-    followed = {*TUTORIALS, *find_scenarios()}
+    """These pages have tests of their own, which run their commands."""
+    followed = {KIND_TUTORIAL, *find_scenarios()}
     assert {command.program for command in typed() if command.page not in followed} <= {*NOT_RUN, *CHECKED_IN}
     assert not [file for file in CHECKED_IN.values() if not (ROOT / file).exists()]
 
