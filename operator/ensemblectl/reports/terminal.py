@@ -20,6 +20,8 @@ _PADDING = 3
 """Terminal columns between two table columns."""
 _MIN_TEXT_WIDTH = 12
 """Narrowest column in which wrapped text is still readable."""
+_MAX_LABEL_WIDTH = 40
+"""A longer phrase in the first column, such as a list of members, wraps like a sentence."""
 
 
 def titled_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, left: int = 1) -> RenderableType:
@@ -34,8 +36,8 @@ def titled_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str
 class _ResponsiveTable:
     """A table that adapts to the terminal width.
 
-    As the terminal narrows, headers and sentences wrap first, then names. Numbers and the first column never wrap. If
-    the table still does not fit, each row is printed as a list.
+    As the terminal narrows, headers and sentences wrap first, then names. Numbers and the rows' labels never wrap.
+    If the table still does not fit, each row is printed as a list.
     """
 
     columns: Sequence[str]
@@ -43,12 +45,14 @@ class _ResponsiveTable:
     left: int
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        edges = [i == 0 or i >= self.left for i in range(len(self.columns))]
+        edges = [i >= self.left for i in range(len(self.columns))]
+        edges[0] = not any(_is_long_phrase(row[0]) for row in self.rows)
         names = [not any(" " in row[i] for row in self.rows) for i in range(len(self.columns))]
+        edges_and_names = [is_edge or is_name for is_edge, is_name in zip(edges, names, strict=True)]
         if natural_width(table := self._table()) <= options.max_width:
             yield table
-        elif self._min_width(no_wrap := [a or b for a, b in zip(edges, names, strict=True)]) <= options.max_width:
-            yield self._table(no_wrap)
+        elif self._min_width(edges_and_names) <= options.max_width:
+            yield self._table(edges_and_names)
         elif self._min_width(edges) <= options.max_width:
             yield self._table(edges)
         else:
@@ -95,6 +99,10 @@ class _ResponsiveTable:
         for first, *others in self.rows:
             lines = [f"  {name}: {cell}" for name, cell in zip(self.columns[1:], others, strict=True) if cell]
             yield Text("\n".join(("", first, *lines)))
+
+
+def _is_long_phrase(cell: str) -> bool:
+    return " " in cell and len(cell) > _MAX_LABEL_WIDTH
 
 
 def natural_width(renderable: RenderableType) -> int:

@@ -38,6 +38,15 @@ def test_wide_terminal_shows_one_line_per_row() -> None:
     assert len(render(200)) == len(render(1000)) <= len(ROWS) + 5
 
 
+def test_long_list_in_the_first_column_wraps_within_the_table() -> None:
+    console = Console(file=io.StringIO(), width=50)
+    console.print(titled_table("Candidates", ["members", "speedup"], [[", ".join(MEMBERS), "2.50x"]]))
+
+    lines = [line.split() for line in console.file.getvalue().splitlines()]
+    assert ["members", "speedup"] in lines
+    assert ["resnet-50-imagenet,", "2.50x"] in lines
+
+
 def test_headers_wrap_before_cells() -> None:
     console = Console(file=io.StringIO(), width=28)
     console.print(titled_table("Why", ["device", "share of time"], [["sim10", "100%"]]))
