@@ -14,10 +14,17 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from support.doc_examples import SAVE_TUTORIAL, blocks
+from support.doc_examples import blocks
 
-BATCH_PAGES = ("README.md", SAVE_TUTORIAL, "docs/lifecycle/serve/score-a-dataset.md", "docs/reference/python-api.md")
-"""Their programs need models and a dataset, and no server."""
+PAGES = (
+    "docs/lifecycle/extend/python-members.md",
+    "docs/lifecycle/extend/write-a-plugin.md",
+    "docs/lifecycle/serve/send-requests.md",
+    "docs/runtime.md",
+)
+"""The pages whose programs need only a server, or only define classes."""
+NAMES_IN_CONFIGURATION = {"digits": "pair", "image": "x", "probabilities": "y", "@forest": "@a"}
+"""The clients are written for the digits ensemble."""
 
 
 def test_documented_configuration_serves_documented_clients(
@@ -35,21 +42,24 @@ def test_documented_configuration_serves_documented_clients(
     document["serving"] = {**document.get("serving", {}), "grpcPort": port, "sharedMemory": True}
     (tmp_path / "config.json").write_text(json.dumps(document))
     address = serve(document).address()
-    said = []
-    for program in (block for block in blocks("python") if block.page not in BATCH_PAGES):
-        command = [
-            sys.executable,
-            "-c",
-            program.text.replace("127.0.0.1:8000", address).replace("127.0.0.1:8001", f"127.0.0.1:{port}"),
-        ]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=tmp_path)
+    rows = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
+    np.savez(tmp_path / "held-out.npz", x=rows)
+    stand_ins = NAMES_IN_CONFIGURATION | {"127.0.0.1:8000": address, "127.0.0.1:8001": f"127.0.0.1:{port}"}
+
+    outputs = []
+    for program in (block for block in blocks("python") if block.page in PAGES):
+        code = program.text
+        for documented, actual in stand_ins.items():
+            code = code.replace(documented, actual)
+        done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=tmp_path)
         assert done.returncode == 0, f"{program}\n{done.stderr}"
-        if done.stdout:  # others write files
-            said.append(done.stdout.strip())
-    assert said[0] == "(32, 3) (32, 3)"
+        if done.stdout:
+            outputs.append(done.stdout.strip())
+
+    over_http, as_json, over_grpc, in_shared_memory, summary = outputs
     a, b = weights.values()
-    row = np.array([0.1, 0.2, 0.3, 0.4], np.float32)
-    assert said[2] == "(32, 3) (32, 3)"
-    assert json.loads(said[1]) == pytest.approx(row @ (2 * a + b) / 3, rel=1e-5)
-    assert said[3] == "(32, 3)"
-    assert said[4] == "2 members in 2 cells"
+    combined = rows @ (2 * a + b) / 3
+    assert over_http == over_grpc == f"{combined.argmax(axis=1)}\n{(rows @ a).argmax(axis=1)}"
+    assert json.loads(as_json) == pytest.approx(combined[0], rel=1e-5, abs=1e-6)
+    assert in_shared_memory == str(combined.argmax(axis=1))
+    assert summary == "2 members in 2 cells"

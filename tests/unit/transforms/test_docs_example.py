@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import numpy as np
@@ -11,14 +10,15 @@ import pytest
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.transforms.base import InvalidItemError
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
-from support.doc_examples import ROOT
+from support.manual.editing import read_listing
+from support.manual.pages import Page
+
+GUIDE = Page("docs/lifecycle/extend/transforms.md")
 
 
 def test_the_example_finds_the_highest_score_of_any_clip(tmp_path: Path) -> None:
-    page = (ROOT / "docs/lifecycle/extend/transforms.md").read_text()
-    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
-    (tmp_path / "clips.py").write_text(blocks["python"])
-    spec = load_manifest(blocks["yaml"], folder=str(tmp_path)).ensemble.spec
+    (tmp_path / "clips.py").write_text(read_listing(GUIDE, "class Clips"))
+    spec = load_manifest(read_listing(GUIDE, "InferenceEnsemble"), folder=str(tmp_path)).ensemble.spec
     chain = load_chain(spec, fetch_transform_files(spec, tmp_path / "cache"))
 
     def predict(rows: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
