@@ -70,7 +70,8 @@ class Command:
     @property
     def words(self) -> list[str]:
         """The arguments, without comments, up to the first pipe or redirection."""
-        lexer = shlex.shlex(self.text.replace("\\\n", " "), posix=True, punctuation_chars="|><&;")
+        line = self.text.replace("\\\n", " ").replace(" 2>", " >")
+        lexer = shlex.shlex(line, posix=True, punctuation_chars="|><&;")
         lexer.whitespace_split = True
         words = list(lexer)
         end = next((i for i, word in enumerate(words) if set(word) <= set("|><&;")), len(words))
