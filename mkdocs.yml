@@ -43,6 +43,7 @@ nav:
       - recipes/nnunet.md
       - recipes/autogluon.md
   - Lifecycle:
+      - lifecycle/examples.md
       - Import model files:
           - lifecycle/import/generate-a-manifest.md
           - lifecycle/import/write-a-manifest.md
@@ -121,9 +122,15 @@ nav:
           - reference/gateway-limits.md
           - reference/records.md
           - reference/data-files.md
+          - reference/prediction-log.md
       - Models:
           - reference/formats.md
+          - reference/tabular-models.md
+          - reference/image-transforms.md
+          - reference/engine-list.md
+          - reference/verification.md
           - reference/tolerances.md
+          - reference/evaluation.md
       - Clusters:
           - reference/helm-values.md
           - reference/conditions.md

@@ -26,7 +26,6 @@ CHECKED_IN = {
 """The test file that runs or parses the console commands of each program."""
 
 KIND_TUTORIAL = "docs/start/kubernetes.md"
-SAVE_TUTORIAL = "docs/recipes/tables.md"
 INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 

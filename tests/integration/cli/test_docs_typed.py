@@ -21,7 +21,6 @@ from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
 from support.doc_examples import CHECKED_IN, KIND_TUTORIAL, Command, typed
-from support.language_models import write_repository
 from support.manual.capture import find_scenarios
 
 pytestmark = pytest.mark.timeout(900)
@@ -164,21 +163,10 @@ def terminal(tmp_path: Path, recurrent_models: ModuleType) -> Iterator[Terminal]
     for i in range(2):
         for path in (folder / f"fold{i}.onnx", folder / "models" / f"fold{i}.onnx"):
             write_classifier(path, "image", (64,), 10, seed=i)
-    for name, size in (("resnet-50", 224), ("vit-base-patch16-224", 32)):
-        (folder / name).mkdir()
-        write_classifier(folder / name / "model.onnx", "pixels", (3, size, size), 5)
-        told = {"size": size, "image_mean": [0.5] * 3, "image_std": [0.5] * 3}
-        (folder / name / "preprocessor_config.json").write_text(json.dumps(told))
     write_classifier(folder / "patients.onnx", "features", (3,), 2)
     write_classifier(folder / "photos.onnx", "image", (3, 8, 8), 2)
-    write_repository(folder / "reviews" / "bert", {"good": (0, 4), "bad": (4, 0)}, ["NEGATIVE", "POSITIVE"])
-    write_repository(folder / "reviews" / "roberta", {"bad": (0, 4), "good": (4, 0)}, ["positive", "negative"])
-    (folder / "reviews.csv").write_text("text\na good film\n")
     onnx.save(recurrent_models.stacked("LSTM", 64, 2, 16), folder / "forecast.onnx")
     rows = np.random.default_rng(0).integers(0, 17, (5, 64)).astype(np.float32)
-    np.savez(folder / "rows.npz", image=rows)
-    labelled = np.random.default_rng(1).integers(0, 17, (1200, 64)).astype(np.float32)
-    np.savez(folder / "held-out.npz", image=labelled, label=np.arange(1200) % 10)
     header = ",".join(f"image_{i}" for i in range(64))
     np.savetxt(folder / "rows.csv", rows, delimiter=",", header=header, comments="")
     (folder / "patients.csv").write_text("name,age,height,weight\nAnn,41,170,66.5\nBo,35,181,80\n")
@@ -196,18 +184,8 @@ def test_exempt_commands_appear_in_docs() -> None:
     assert all(any(command.startswith(prefix) for command in commands) for prefix in TYPED_ELSEWHERE)
 
 
-SLOW_PAGES = {
-    "docs/lifecycle/optimize/cascades.md",
-    "docs/lifecycle/verify/evaluate.md",
-    "docs/lifecycle/import/text.md",
-}
-PAGE_CASES = [
-    pytest.param(page, marks=pytest.mark.slow if page in SLOW_PAGES else pytest.mark.extended)
-    for page in sorted({command.page for command in MINE})
-]
-
-
-@pytest.mark.parametrize("page", PAGE_CASES)
+@pytest.mark.extended
+@pytest.mark.parametrize("page", sorted({command.page for command in MINE}))
 def test_page_commands_run_in_order(page: str, terminal: Terminal) -> None:
     if page == "docs/design/partitioning.md" and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("a partition needs two cores")
