@@ -69,4 +69,4 @@ def test_nnunet_tutorial(reader: Reader) -> None:
     assert set(np.unique(requested)) == {0, 1, 2}
     assert np.mean(requested == scored) >= 0.9999
     assert "nnUNetPredictor" in find_output(printed, "verify")
-    assert "Dice against labels" in find_output(printed, "--labels")
+    assert re.search(r"Dice *\n.*against *\n.*labels", find_output(printed, "--labels"))  # the heading is wrapped
