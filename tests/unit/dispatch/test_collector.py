@@ -133,7 +133,9 @@ def describe_stage(*, is_expensive: bool = True, overlaps_batches: bool = False)
         has_expensive_calls=is_expensive, collected_rows=16, overlaps_batches=overlaps_batches, is_batched=True
     )
     transform = SimpleNamespace(parse_options=lambda: options)
-    return SimpleNamespace(config=make_config().model_copy(update={"transforms": (transform,)}))
+    config = make_config()
+    serving = config.serving.model_copy(update={"transform_workers": 2})
+    return SimpleNamespace(config=config.model_copy(update={"transforms": (transform,), "serving": serving}))
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ class TransformOptions(Schema):
     collected_rows: ClassVar[int] = 64
     """With `has_expensive_calls`: the rows that spread the fixed costs of a call, and that therefore wait no longer."""
     overlaps_batches: ClassVar[bool] = False
-    """With `has_expensive_calls`: whether several small batches are in flight, which suits calls of a few ms."""
+    """With `has_expensive_calls`: whether each worker may have a small batch in flight, and not only one of them."""
     estimates_later_transforms: ClassVar[bool] = False
     """Whether its limits bound the work of the later transforms, so that `estimate_item_bytes` includes theirs."""
 

@@ -18,9 +18,6 @@ from ensemble_runtime.dispatch.collector import CollectionLimits, RequestCollect
 from ensemble_runtime.dispatch.stage.tasks import Job
 from ensemble_runtime.shm.arena import Arena
 
-_MIN_OVERLAPPING_BATCHES = 2
-"""One is in a worker while the gateway and the members process the other."""
-
 
 def _derive_transform_limits(config: RuntimeConfig) -> CollectionLimits:
     options = [transform.parse_options() for transform in config.transforms or ()]
@@ -29,8 +26,9 @@ def _derive_transform_limits(config: RuntimeConfig) -> CollectionLimits:
     if not all(each.overlaps_batches for each in expensive):
         return CollectionLimits(large_batch_rows)
 
-    batches = max(_MIN_OVERLAPPING_BATCHES, config.transform_worker_count)
-    return CollectionLimits(large_batch_rows, batches=math.ceil(batches / config.serving.gateway_count))
+    # Further batches would pay the fixed costs in the same worker, which costs more than their overlap gains.
+    workers = math.ceil(config.transform_worker_count / config.serving.gateway_count)
+    return CollectionLimits(large_batch_rows, batches=workers)
 
 
 class JobCollector(RequestCollector):
