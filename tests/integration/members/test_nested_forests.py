@@ -15,7 +15,7 @@ from sklearn import ensemble
 from sklearn.calibration import CalibratedClassifierCV
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import FunctionTransformer, StandardScaler
+from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, OrdinalEncoder, StandardScaler
 from xgboost import XGBClassifier, XGBRegressor
 
 from ensemble_runtime.backends.trees import sklearn as backend
@@ -73,6 +73,35 @@ def test_nested_forest_returns_the_librarys_exact_results(model, targets, tmp_pa
 
     np.testing.assert_array_equal(served.model.predict([ROWS])[0], expected)
     assert cache.list_active() == ["trees.cpu.nested"]
+
+
+def to_words(rows, dtype):
+    """The training rows have no value above 5, so "unseen" is an unknown category."""
+    words = np.array([np.nan, "", "low", "high", "unseen"], object)
+    return pd.DataFrame(words[np.digitize(rows, [-1, 0, 1, 5])], columns=list("abcd"), dtype=dtype)
+
+
+@pytest.mark.parametrize("dtype", [None, object, "category"])
+@pytest.mark.parametrize(
+    "encoder",
+    [
+        OneHotEncoder(handle_unknown="infrequent_if_exist", max_categories=3, sparse_output=False),
+        OrdinalEncoder(handle_unknown="use_encoded_value", unknown_value=-1, encoded_missing_value=-2),
+    ],
+    ids=["one-hot", "ordinal"],
+)
+def test_encoder_reads_texts_as_a_block_with_the_librarys_results(encoder, dtype, tmp_path, core):
+    spelling = FunctionTransformer(to_words, kw_args={"dtype": dtype})
+    model = make_pipeline(spelling, encoder, stack(ensemble.RandomForestRegressor(5, random_state=0)))
+    model.fit(ROWS, AMOUNTS)
+    served, _ = load(model, "prediction", 1, tmp_path, core)
+    rows = 4 * ROWS
+
+    with patch.object(type(encoder), "_check_X", autospec=True, side_effect=type(encoder)._check_X) as library_check:
+        (predictions,) = served.model.predict([rows])
+
+    np.testing.assert_array_equal(predictions[:, 0], model.predict(rows))
+    assert library_check.called == (dtype == "category")
 
 
 def test_subclass_of_a_forest_keeps_its_own_code():

@@ -147,6 +147,8 @@ class NestedForests:
     forests: Sequence[Any]
     """All random forests, including those that are also among `parts`."""
     parts: Sequence[NestedPart]
+    encoders: Sequence[Any]
+    """The library's own one-hot and ordinal encoders."""
     bind: Callable[[Any], Callable[[Any], Array]]
     """Returns the `predict_frame` of a copy of the estimator."""
 

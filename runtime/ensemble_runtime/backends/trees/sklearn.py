@@ -240,7 +240,8 @@ def _expose_trees(
 
 
 def _find_nested_forests(model: Any, method: str, convert: Callable[[Any], Any], threads: int) -> NestedForests | None:
-    forests = list(filter(_is_random_forest, _walk(model, set())))
+    objects = list(_walk(model, set()))
+    forests = list(filter(_is_random_forest, objects))
     parts = []
     for inner_model, inner_method in list_replaceable_calls(model, method):
         part = _describe_part(inner_model, inner_method, threads)
@@ -248,7 +249,12 @@ def _find_nested_forests(model: Any, method: str, convert: Callable[[Any], Any],
             parts.append(part)
     if not forests and not parts:
         return None
-    return NestedForests(model, forests, parts, partial(_bind_method, name=method, convert=convert))
+    encoders = list(filter(_is_categorical_encoder, objects))
+    return NestedForests(model, forests, parts, encoders, partial(_bind_method, name=method, convert=convert))
+
+
+def _is_categorical_encoder(model: Any) -> bool:
+    return type(model).__name__ in ("OneHotEncoder", "OrdinalEncoder") and is_from_library(model, "sklearn")
 
 
 def _describe_part(model: Any, method: str, threads: int) -> NestedPart | None:

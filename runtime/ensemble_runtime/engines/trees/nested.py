@@ -21,6 +21,7 @@ from ensemble_runtime.backends.trees.model import Forest, NestedPart, TabularMod
 from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.trees.compiled import CompiledForest
 from ensemble_runtime.engines.trees.compiler import has_numba
+from ensemble_runtime.engines.trees.encoders import copy_with_block_reader
 from ensemble_runtime.engines.trees.nodes import Nodes, ThresholdCases, draw_threshold_rows
 
 logger = logging.getLogger(__name__)
@@ -30,7 +31,7 @@ _BUILD_COPIES = 3
 
 
 class NestedForestEngine(Engine[ModelTarget, Model]):
-    """Runs a copy of the estimator in which only the evaluation of the trees is replaced."""
+    """Runs a copy of the estimator in which the trees, and the input checks of its encoders, are replaced."""
 
     max_time_ratio = None  # the other steps of the estimator would blur a timing
 
@@ -51,6 +52,8 @@ class NestedForestEngine(Engine[ModelTarget, Model]):
                 replacements[id(part.model)] = compiled
         if not replacements:
             return None
+        for encoder in nested.encoders:
+            replacements[id(encoder)] = copy_with_block_reader(encoder)
         estimator = copy.deepcopy(nested.estimator, memo=replacements)
         return target.model.with_frame_predictor(nested.bind(estimator))
 
