@@ -67,6 +67,7 @@ def evaluate(request: EvaluationRequest, cache: Path = DEFAULT_CACHE) -> Analysi
         )
         if request.reweighted:
             arrays["answers"] = results.compute(dict(enumerate(member.weight for member in request.members)))
+            request = request.model_copy(update={"reweighted": False})  # the rule must not combine these results again
         arrays["members"] = np.stack([results.compute({member: 1.0}) for member in range(len(request.members))])
     return _evaluate_finite_rows(request, arrays, results)
 
@@ -122,7 +123,7 @@ class _Evaluation:
         self._served = [arrays[name] for name in ("answers", "variances") if name in arrays]
         self._baseline = select_baseline_arrays(arrays)
         self._baseline_outputs = [request.output, *request.baseline_dependents]
-        if request.reweighted and request.postprocessed is None:
+        if request.reweighted:
             self._served = combine_outputs(self._outputs, self._rule, self._members.weights, self._values)
         self._task = make_task([request.output, *request.dependents], self._rule, self._truth, self._served[0])
         self._predictions = self._task.arrange(self._served)
