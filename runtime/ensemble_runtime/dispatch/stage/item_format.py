@@ -15,7 +15,7 @@ InputShapes = Sequence[tuple[int, ...] | None]
 
 
 class ItemFormat:
-    """What all leases of a transform stage have in common."""
+    """The settings that all leases of a transform stage share."""
 
     def __init__(self, signature: ItemSignature, *, is_batched: bool, task_items: int) -> None:
         self.signature = signature
