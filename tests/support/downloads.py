@@ -64,6 +64,7 @@ SLOW: Providers = {
     "ray": third_party.provide_ray,
     "gcsfs": third_party.provide_gcsfs,
     "polars": third_party.provide_polars,
+    "older-sklearn": third_party.provide_older_sklearn,
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
     "mlflow-server": third_party.provide_mlflow_server,

@@ -46,6 +46,11 @@ def provide_xgboost_2() -> Path:
     return provide_environment("xgboost==2.0.3", "numpy==1.26.4")  # it uses `np.NaN`
 
 
+def provide_older_sklearn() -> Path:
+    """Return a Python whose scikit-learn is older than that of this checkout."""
+    return provide_environment("scikit-learn==1.5.2") / "python"
+
+
 def provide_gcs() -> Path:
     """Return the `bin` folder of an environment with gcsfs and an emulator of Google Cloud Storage."""
     return provide_environment("gcp-storage-emulator==2026.7.19", "gcsfs")

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import sklearn.datasets
 
-from support.environments import provide_environment
 from support.language_models import write_repository
 from support.manual.pages import Page
 from support.manual.reader import Reader, find_output
 from support.nnunet.folders import ONE_THREAD, provide_nnunet, provide_two_folds
+from support.third_party import provide_older_sklearn
 from support.yolo.models import build_offline_variables, provide_folds, provide_python
 
 pytestmark = pytest.mark.timeout(1800)
@@ -88,7 +88,7 @@ def test_yolo(reader: Reader, tmp_path: Path) -> None:
 @pytest.mark.hub
 def test_training_versions(reader: Reader) -> None:
     (reader.folder / "train.py").write_text(TRAIN_FOREST)
-    reader.run(f"{provide_environment('scikit-learn==1.5.2')}/python train.py")
+    reader.run(f"{provide_older_sklearn()} train.py")
 
     outputs = reader.follow(Page("docs/lifecycle/import/training-versions.md"))
 
