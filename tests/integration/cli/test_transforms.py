@@ -404,8 +404,10 @@ def test_files_return_files_and_watch_notices_the_code(archives: Path) -> None:
         assert run("bench", url)[0] == BAD_DATA
         assert run_json("verify", url, "--data", "colours/red.gz", "--expected", url)["result"] == "match"
 
-        Path("archives.py").write_text(ARCHIVES + "# edited\n")
-        expect("not applied: a transform or one of its files changed")
+        Path("archives.py").write_text(ARCHIVES.replace("compress(best,", "compress(b'class ' + best,"))
+        expect("revision 2 is serving")
+        assert run("predict", url, "--data", "colours/blue.gz", "--save", "two.gz")[0] == 0
+        assert read_reply("two.gz") == b"class 2"
 
     code, _, messages = run("score", archives, "--data", "colours", "--out", "scored", "--format", "jsonl")
     assert code == BAD_DATA and "different transforms" in messages
