@@ -141,6 +141,7 @@ def test_upgrade_and_downgrade_restart_no_pod(space: Space, sources: Sources, mo
 @pytest.mark.parametrize(
     "release",
     [
+        "91e13555",
         "f7ceee30",
         "5f9acb54",
         pytest.param("a490328a", marks=pytest.mark.slow),

@@ -17,7 +17,15 @@ from pathlib import Path
 import pytest
 import yaml
 
-from support.releases import PREVIOUS_RELEASE, RELEASE_4, RELEASE_5, ROOT, extract_release, read_upgrade_command
+from support.releases import (
+    PREVIOUS_RELEASE,
+    RELEASE_4,
+    RELEASE_5,
+    RELEASE_6,
+    ROOT,
+    extract_release,
+    read_upgrade_command,
+)
 from support.testbed.binaries import provide
 from support.testbed.helm import Helm
 from support.testbed.history import Recording
@@ -67,7 +75,7 @@ class Installation:
             operator.program.kill(signal.SIGTERM)
 
 
-@pytest.fixture(params=[PREVIOUS_RELEASE, RELEASE_5, pytest.param(RELEASE_4, marks=pytest.mark.slow)])
+@pytest.fixture(params=[PREVIOUS_RELEASE, RELEASE_6, RELEASE_5, pytest.param(RELEASE_4, marks=pytest.mark.slow)])
 def installation(
     request: pytest.FixtureRequest,
     kwok: Kwok,
