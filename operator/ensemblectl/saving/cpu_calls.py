@@ -89,5 +89,7 @@ def skip_compilation() -> AbstractContextManager[Any]:
     """Run compiled parts eagerly. They would be compiled again for each new size."""
     if "torch._dynamo" not in sys.modules:  # nothing is compiled, and the import takes seconds
         return nullcontext()
+    if not hasattr(torch.compiler, "set_stance"):  # Before torch 2.6, compiled parts stay compiled.
+        return nullcontext()
     stance: AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
     return stance
