@@ -41,6 +41,9 @@ SLOW_runtime := $(addprefix tests/integration/,gateway members partition pipelin
 INTEGRATION_FOLDERS := $(patsubst %/,%,$(sort $(dir $(wildcard tests/integration/*/test_*.py))))
 SLOW_toolkit := $(filter-out $(SLOW_integrations) $(SLOW_runtime),$(INTEGRATION_FOLDERS)) tests/smoke tests/unit
 COMPATIBILITY_WORKERS ?= 2
+PYTEST := $(BIN)/pytest
+# The tiers of `make test-resume`. test-gpu is not among them, because it changes .venv.
+TIERS := test-all test-slow test-hub test-full-image
 # The markers of `make test-system`, and those that CI leaves to the scheduled workflow.
 SYSTEM := cluster or browser or proxy or extended
 SCHEDULED := slow or hub
@@ -66,59 +69,67 @@ demo-torch: $(TORCH_READY) ## Run the demo with neural networks in three formats
 	$(BIN)/python examples/digits/demo.py --torch $(ARGS)
 
 test: lint ## Check style and layers, then run the fast unit tests and the smoke tests (five minutes)
-	$(BIN)/pytest tests/smoke tests/unit --numprocesses 2 --durations 10 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
+	$(PYTEST) tests/smoke tests/unit --numprocesses 2 --durations 10 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
 
 test-integration: typecheck ## Check types, then run the integration tests and the lengthy unit tests
-	$(BIN)/pytest tests/integration tests/smoke tests/unit --numprocesses 3 --durations 10 \
+	$(PYTEST) tests/integration tests/smoke tests/unit --numprocesses 3 --durations 10 \
 		-m "(integration or lengthy) and not ($(SYSTEM) or $(SCHEDULED))"
 
 test-compatibility: $(DEV_READY) ## Run the quick start with the lowest versions, and on the newest Python (needs PyPI)
-	$(BIN)/pytest tests/compatibility --numprocesses $(COMPATIBILITY_WORKERS) --durations 10 -m "not ($(SCHEDULED))"
+	$(PYTEST) tests/compatibility --numprocesses $(COMPATIBILITY_WORKERS) --durations 10 -m "not ($(SCHEDULED))"
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(BIN)/python tests/support/downloads.py system
-	$(ENCLOSED) $(BIN)/pytest $(TESTS) --numprocesses 3 --durations 10 -m "($(SYSTEM)) and not ($(SCHEDULED))"
+	$(ENCLOSED) $(PYTEST) $(TESTS) --numprocesses 3 --durations 10 -m "($(SYSTEM)) and not ($(SCHEDULED))"
 
 .PHONY: test-pooled
 test-pooled: typecheck announce ## Run the integration and system tests together, so that some compute while others wait
 	$(BIN)/python tests/support/downloads.py system
-	$(ENCLOSED) $(BIN)/pytest $(TESTS) --numprocesses 4 --durations 10 \
+	$(ENCLOSED) $(PYTEST) $(TESTS) --numprocesses 4 --durations 10 \
 		-m "(integration or lengthy or $(SYSTEM)) and not ($(SCHEDULED))"
 
 test-all: test test-compatibility test-pooled ## Run all that CI runs
 
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow
-	$(ENCLOSED) $(BIN)/pytest $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not hub"
+	$(ENCLOSED) $(PYTEST) $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not hub"
 
 .PHONY: $(addprefix test-slow-,$(SLOW_PARTS))
 $(addprefix test-slow-,$(SLOW_PARTS)): test-slow-%:
 	$(MAKE) test-slow SLOW_TESTS="$(SLOW_$*)"
 
 test-hub: $(DEV_READY) ## Run the long tests that need a network: published models from Hugging Face, and wheels from PyPI
-	$(BIN)/pytest tests/compatibility --durations 10 -m "$(SCHEDULED)"
-	$(BIN)/pytest $(TESTS) --durations 10 -m hub
+	$(PYTEST) tests/compatibility --durations 10 -m "$(SCHEDULED)"
+	$(PYTEST) $(TESTS) --durations 10 -m hub
+
+.PHONY: test-resume test-status
+test-resume: ## Run every tier, without the files that have passed: [TIERS=test-slow] [AGAIN=tests/unit]
+	rm -rf $(addprefix .pytest_cache/v/resume/,$(AGAIN))
+	$(MAKE) --keep-going $(TIERS) test-status PYTEST="$(PYTEST) --resume"
+
+test-status: $(DEV_READY) ## Print what test-resume has passed on which commit, what it skipped, and what remains
+	$(BIN)/pytest tests --resume --collect-only -qq --override-ini "python_files=test_*.py slow_*.py"
 
 test-quick: $(DEV_READY) ## Run only the fast unit tests
-	$(BIN)/pytest tests/unit --numprocesses 2 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
+	$(PYTEST) tests/unit --numprocesses 2 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
 
 test-parsers: $(DEV_READY) ## Run the gateway's property tests with 20,000 examples each instead of 100
-	ENSEMBLES_EXAMPLES=20000 $(BIN)/pytest --timeout 3600 tests/unit/gateway
+	ENSEMBLES_EXAMPLES=20000 $(PYTEST) --timeout 3600 tests/unit/gateway
 
 test-e2e: $(DEV_READY) ## Run the tests that need real nodes: here (root on Linux), or in the cluster that KUBECONFIG names
 ifdef KUBECONFIG
-	ENSEMBLES_TEST_KUBECONFIG="$(KUBECONFIG)" $(BIN)/pytest tests/cluster/machines
+	ENSEMBLES_TEST_KUBECONFIG="$(KUBECONFIG)" $(PYTEST) tests/cluster/machines
 else
-	$(ENCLOSED) $(BIN)/pytest tests/cluster/machines
+	$(ENCLOSED) $(PYTEST) tests/cluster/machines
 endif
 
 test-full-image: $(DEV_READY) ## Build the large images, with torch and with nnU-Net, and serve with them (root; 40 minutes, 30 GiB)
-	$(BIN)/pytest tests/cluster/slow_full_image.py
+	$(PYTEST) tests/cluster/slow_full_image.py
 	$(BIN)/python tests/support/downloads.py full-image
-	$(ENCLOSED) $(BIN)/pytest tests/cluster/machines/slow_nnunet_image.py
+	$(ENCLOSED) $(PYTEST) tests/cluster/machines/slow_nnunet_image.py
 
 test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxruntime-gpu replaces onnxruntime
-	$(BIN)/pytest tests/gpu
+	$(PYTEST) tests/gpu
 
 announce:
 	@$(PYTHON) tests/support/testbed/enclosure.py --announce

@@ -22,6 +22,8 @@ from support.warm_start.client import WarmStarter
 
 make_threads_passive()  # before any test module imports a library with threads
 
+pytest_plugins = ["support.resume"]
+
 STARTER = WarmStarter()
 TESTS = Path(__file__).parent
 SERIAL_GROUPS = (
