@@ -33,6 +33,7 @@ class Action(IntEnum):
     CRASH_IN_MERGE = 6
     PROBE = 7
     """Return the output of the last member alone, plus the usual result."""
+    KILL = 8
 
 
 def make_item(value, rows=1, action=Action.NONE, seconds=0.0):
@@ -57,6 +58,8 @@ def act(action):
     if action == Action.REJECT_AS_LARGE:
         raise ItemTooLargeError("x: got a large item")
     if action == Action.CRASH:
+        os._exit(1)
+    if action == Action.KILL:
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -27,7 +27,7 @@ class Verdict(Enum):
     MEMBER_FAILED = "member failed"
     TIMED_OUT = "timed out"
     INTERRUPTED = "interrupted"
-    """The request timed out while no combiner was running, so no member is at fault."""
+    """No combiner was running, or the transform workers were killed. Neither a member nor the request is blamed."""
     BAD_ITEM = "bad item"
     """A transform rejected an item, or the item crashed two transform workers."""
     ITEM_TOO_LARGE = "item too large"

@@ -33,6 +33,8 @@ class TransformTable:
         """By set: 1 from its start until all its processes have exited."""
         self.pids = allocator.words(count)
         self.restarts = allocator.words(count)
+        self.killed_pids = allocator.words(count)
+        """The last pid that SIGKILL or SIGTERM has ended. It is written before `pids` is cleared."""
         self.results_path = SharedText(allocator.bytes(_PATH_BYTES))
         """The file with the results of `save`, from the moment at which the first gateway can check them."""
         # The worker, and the supervisor after it has exited.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import time
 from collections.abc import Iterator, Mapping
 
@@ -81,6 +82,8 @@ def record_transform_exit(arena: Arena, worker: int, record: ProcessRecord, stat
     table = arena.transforms
     if table.ready[worker]:
         record.early_exits = 0  # a backoff would let one client's bad items stall the others
+    if -os.waitstatus_to_exitcode(status) in (signal.SIGKILL, signal.SIGTERM):
+        table.killed_pids[worker] = table.pids[worker]
     table.pids[worker] = 0
     table.ready[worker] = 0
     table.restarts[worker] += 1

@@ -138,6 +138,8 @@ class _Attempt:
     """The prediction processes that load or check a model for it."""
     started_at: float = 0.0
     exits: int = 0
+    exited_workers: set[int] = field(default_factory=set)
+    """Each transform worker may die once, because one signal can reach all of them."""
     error: EnsembleError | None = None
 
 
@@ -223,10 +225,11 @@ class Updater:
         has_lost_gateway = os.waitstatus_to_exitcode(status) == DISCONNECTED_EXIT_CODE
         if has_lost_gateway or table.find_set(worker) != self._versions.pending.worker_set:
             return
-        attempt.exits += 1
-        if not table.was_ready[worker]:
+        is_repeated = worker in attempt.exited_workers
+        attempt.exited_workers.add(worker)
+        if not table.was_ready[worker] and (is_repeated or not os.WIFSIGNALED(status)):
             self._fail(attempt, read_load_error(self._arena, worker, status))
-        elif attempt.exits >= _MAX_EXITS:
+        elif is_repeated:
             self._fail(attempt, StartupError(f"a worker with the new transforms {describe_status(status)} again"))
         self._publish()
 

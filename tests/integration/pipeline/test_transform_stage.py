@@ -116,7 +116,9 @@ async def fail_items(client: Any) -> None:
         Action.WRONG_SHAPE: (Verdict.TRANSFORM_FAILED, "got the shape [5], expected [4]"),
         Action.CRASH: (Verdict.BAD_ITEM, "crashed a transform worker twice"),
         Action.CRASH_IN_MERGE: (Verdict.BAD_ITEM, "crashed a transform worker twice"),
+        Action.KILL: (Verdict.INTERRUPTED, "were killed"),
     }
+    deaths = {Action.CRASH: 2, Action.CRASH_IN_MERGE: 2, Action.KILL: 3}
     for action, (verdict, message) in verdicts.items():
         restarts = stage.count("restarts")
         others = [asyncio.create_task(stage.check(make_item(value, 40))) for value in range(6)]
@@ -125,7 +127,7 @@ async def fail_items(client: Any) -> None:
         assert (outcome.verdict, outcome.item) == (verdict, 1), action
         assert message in outcome.message
         await asyncio.gather(*others)
-        expected_restarts = restarts + (2 if "crashed" in message else 0)
+        expected_restarts = restarts + deaths.get(action, 0)
         await client.until(lambda: stage.count("restarts") == expected_restarts)  # noqa: B023
         await stage.settle()
     assert stage.count("errors") == 4

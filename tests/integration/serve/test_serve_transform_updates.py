@@ -28,6 +28,13 @@ class Shifted(Ramp):
         Path({gate!r}).with_name("pid").write_text(str(os.getpid()))
         return super().split({{"x": item["x"] + [{shift}, 0, 0, 0]}}, wanted)
 """
+KILL = """
+def kill():
+    for mark in map(Path, {marks!r}):
+        if not mark.exists():
+            mark.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+"""
 
 
 class Served:
@@ -122,6 +129,23 @@ def test_candidate_that_cannot_load_leaves_the_current_version_serving(served):
     assert served.infer() == 0
     served.write(current=served.make_version(4))
     served.server.until(lambda: served.infer() == 4)
+
+
+def test_killed_workers_fail_neither_a_request_nor_a_version(served, tmp_path):
+    def kill(times):
+        """Return code with which the first workers that run it are killed."""
+        marks = [str(tmp_path / f"kill-{times}-{index}") for index in range(times)]
+        return KILL.format(marks=marks)
+
+    while_loading = kill(1) + "kill()\n"
+    while_splitting = kill(2) + "split = Shifted.split\nShifted.split = lambda *given: kill() or split(*given)\n"
+    served.write(current=served.make_version(1, while_loading + while_splitting))
+    served.server.until(lambda: served.read_state()["current"] == "1")
+    assert served.infer() == 1
+    assert len(list(tmp_path.glob("kill-*"))) == 3
+
+    served.write(current=served.make_version(2, "os.kill(os.getpid(), signal.SIGKILL)"))
+    served.wait_for_phase(2, "Failed")
 
 
 @pytest.mark.slow

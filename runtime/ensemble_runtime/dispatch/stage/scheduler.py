@@ -61,6 +61,7 @@ logger = logging.getLogger(__name__)
 _CAPACITY_POLL_SECONDS = 0.005
 """The rows of cancelled requests become free without a callback."""
 _EXIT_POLL_SECONDS = 0.5
+_REAP_POLL_SECONDS = 0.02
 _TIMER_RESOLUTION_SECONDS = 0.001
 _MEMBER_TIMEOUT_GRACE = 0.15
 """The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
@@ -500,7 +501,7 @@ class StageScheduler:
             self._release_chunk(task.chunks[-1])
 
     def _handle_lost_worker(self, worker: WorkerConnection) -> None:
-        """Retry the tasks of a worker that died, and fail a task that was alone in it for the second time."""
+        """Retry the tasks of a worker that died, each alone."""
         if worker in self._workers:
             self._workers.remove(worker)
         tasks = list(worker.tasks.values())
@@ -509,17 +510,36 @@ class StageScheduler:
         for task in tasks:
             if task.state is TaskState.ENDED:
                 continue
-            if task.has_crashed or task.job.requests:  # the requests of a merged job then run alone
-                message = "the item crashed a transform worker twice; it may be corrupt, or need too much memory"
-                self._fail_task(task, Verdict.BAD_ITEM, message)
+            if task.job.requests:  # the requests of a merged job then run alone
+                self._fail_task(task, Verdict.INTERRUPTED, "a transform worker has died")
                 continue
             for chunk in list(task.chunks):
                 self._release_chunk(chunk)
             task.state = TaskState.QUEUED
-            task.has_crashed = True
             self._set_progress(task, 0.0)
-            self._queue.add_retry(task)
+            if task.has_crashed:
+                self._handle_failed_retry(task, worker)
+            else:
+                task.has_crashed = True
+                self._queue.add_retry(task)
         self._request_step()
+
+    def _handle_failed_retry(self, task: Task, worker: WorkerConnection) -> None:
+        """Blame a task that was alone in a worker that died, unless the worker was killed from outside."""
+        if task.state is TaskState.ENDED:
+            return
+        is_reaped = self._table.pids[worker.worker] != worker.pid
+        if not is_reaped:
+            self._loop.call_later(_REAP_POLL_SECONDS, self._handle_failed_retry, task, worker)
+        elif self._table.killed_pids[worker.worker] != worker.pid:
+            self._fail_task(task, Verdict.BAD_ITEM, "the item crashed a transform worker twice; it may be corrupt")
+        elif task.was_killed:
+            message = "three transform workers were killed while they held the item, which may need too much memory"
+            self._fail_task(task, Verdict.INTERRUPTED, message)
+        else:  # one signal may have reached both workers
+            task.was_killed = True
+            self._queue.add_retry(task)
+            self._request_step()
 
     def add_worker(self, number: int, pid: int, connection: socket.socket) -> None:
         """Take the connection of a worker that has loaded the transforms."""

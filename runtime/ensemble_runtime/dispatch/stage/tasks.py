@@ -96,6 +96,8 @@ class Task:
     state: TaskState = TaskState.QUEUED
     has_crashed: bool = False
     """Whether a worker died while it had this task. The task is then retried alone."""
+    was_killed: bool = False
+    """Whether the worker of its first retry was killed from outside."""
     memory_bytes: int | None = None
     """With a memory budget: a worker's estimate of its peak memory, once there is one."""
     expected_rows: int = 1

@@ -359,7 +359,7 @@ def _count_inline_rows(spec: TensorSpec) -> int:
 def outcome_error(outcome: Outcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
     if outcome.verdict is Verdict.INTERRUPTED:
-        return unavailable("the combiner is restarting; retry the request")
+        return unavailable(outcome.message or "the combiner is restarting; retry the request")
     item = "" if outcome.item is None else f"item {outcome.item}: "
     if outcome.verdict in _ITEM_STATUSES:
         return RequestError(_ITEM_STATUSES[outcome.verdict], item + outcome.message)
