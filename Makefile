@@ -235,7 +235,7 @@ bench-saved-optimized: $(DEV_READY) ## Three saved image classifiers after `opti
 	$(BIN)/python -m benchmarks.workloads.saved_optimized $(ARGS)
 
 .PHONY: bench-breadth
-bench-breadth: $(DEV_READY) ## Twelve ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
+bench-breadth: $(DEV_READY) ## Ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.breadth $(ARGS)
 
 .PHONY: bench-shared-layers

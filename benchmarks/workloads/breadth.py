@@ -1,8 +1,9 @@
-"""Twelve ordinary ensembles after plain `up`, at a first start and at a restart, beside the same objects in mosec.
+"""Ordinary ensembles after plain `up`, at a first start and at a restart, beside the same objects in mosec.
 
 Environment variables:
   ONLY    names of ensembles, separated by commas
   MODELS  a folder that keeps the models, their manifests and their requests between runs (default: a temporary one)
+  BUILD   if set, only write what is missing in MODELS, and measure nothing
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import mean, median
+from typing import Any
 
 import joblib
 import numpy as np
-from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 import ensemblectl
@@ -41,10 +42,17 @@ from benchmarks.harness.servers import (
     start_up,
     wait_until_tuned,
 )
-from benchmarks.workloads.breadth_models import RECORDS, TRAINING_ROWS, WORKLOADS, LibraryEnsemble, Members, Workload
+from benchmarks.workloads.breadth_functions import FUNCTION_WORKLOADS, FunctionWorkload
+from benchmarks.workloads.breadth_models import (
+    RECORDS,
+    TRAINING_ROWS,
+    WORKLOADS,
+    LibraryEnsemble,
+    Members,
+    Record,
+    Workload,
+)
 
-MIN_RATIO = 0.9
-CONNECTIONS = 64
 WARM_SECONDS = 2
 TRIAL_SECONDS = 1.5
 TRIAL_WARM_SECONDS = 0.5
@@ -76,11 +84,10 @@ class Peer:
     batch: int
 
 
-PEERS = (
-    Peer(len(cores()), max(2, CONNECTIONS // len(cores()))),
-    Peer(len(cores()), CONNECTIONS),
-    Peer(1, CONNECTIONS),
-)
+def list_peers(connections: int) -> list[Peer]:
+    """Return the configurations to try."""
+    processes = len(cores())
+    return [Peer(processes, max(2, connections // processes)), Peer(processes, connections), Peer(1, connections)]
 
 
 @dataclass(frozen=True)
@@ -90,10 +97,11 @@ class Case:
     name: str
     manifest: Path
     pickled: Path
-    """Its `LibraryEnsemble`."""
+    """Its `LibraryEnsemble` or `FunctionEnsemble`."""
     requests: Target
     """Without a URL."""
-    expected: NDArray[np.float64]
+    connections: int
+    expected: Sequence[Any]
     """The library's results for the first requests."""
 
 
@@ -102,6 +110,7 @@ class Running:
     """A server whose responses have been checked."""
 
     requests: Target
+    connections: int
     first_response_seconds: float
 
 
@@ -151,12 +160,10 @@ def run_init(members: Members, sample: Path, folder: Path) -> None:
     (folder / "ensemble.yaml").write_bytes(manifest)
 
 
-def write_case(workload: Workload, folder: Path) -> None:
-    """Train an ensemble, and write its manifest, its requests and, last, its pickle."""
-    progress(f"{workload.name}: training, then `{workload.command}`")
+def write_table_case(workload: Workload, folder: Path) -> None:
+    """Train an ensemble on a table, and write its files."""
     dataset = workload.generate()
     table = dataset.table[:TRAINING_ROWS]
-    np.random.seed(0)  # estimators without a `random_state` draw from it
     with threadpool_limits(1):  # faster for so few rows, and the models do not record it
         members = workload.train(table, dataset.targets[:TRAINING_ROWS])
 
@@ -170,17 +177,37 @@ def write_case(workload: Workload, folder: Path) -> None:
             run_init(members, folder / "sample.csv", served)
 
     records = json.loads(dataset.table[TRAINING_ROWS:].to_json(orient="records"))
+    write_peer_files(LibraryEnsemble(members, table), records, folder)
+
+
+def write_function_case(workload: FunctionWorkload, folder: Path) -> None:
+    """Train an ensemble with record functions, and write its files."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with fresh_profiles(), hide_thread_variables(), threadpool_limits(1):
+        trained = workload.train()
+        arguments = trained.ensemble.list_save_arguments()
+        ensemblectl.save(folder / workload.name, **arguments, data=trained.sample[:SAMPLE_ROWS], verify=False)
+    write_peer_files(trained.ensemble, trained.unseen, folder)
+
+
+def write_peer_files(ensemble: object, records: Sequence[Record], folder: Path) -> None:
+    """Write the requests, and then the pickle, which marks the folder as complete."""
     bodies = [json.dumps({"instances": [record]}) for record in records]
     (folder / "requests.jsonl").write_text("\n".join(bodies))
-    (folder / "library.pickle").write_bytes(pickle.dumps(LibraryEnsemble(members, table)))
+    (folder / "library.pickle").write_bytes(pickle.dumps(ensemble))
 
 
-def provide_case(workload: Workload, models: Path) -> Case:
+def provide_case(workload: Workload | FunctionWorkload, models: Path) -> Case:
     """Return an ensemble from the folder of models, after writing it if it is missing."""
     folder = models / workload.name
     pickled = folder / "library.pickle"
     if not pickled.exists():
-        write_case(workload, folder)
+        progress(f"{workload.name}: training, then `{workload.command}`")
+        np.random.seed(0)  # estimators without a `random_state` draw from it
+        if isinstance(workload, FunctionWorkload):
+            write_function_case(workload, folder)
+        else:
+            write_table_case(workload, folder)
 
     bodies = (folder / "requests.jsonl").read_bytes().splitlines()
     records = [json.loads(body)["instances"][0] for body in bodies[:CHECKED_RECORDS]]
@@ -188,7 +215,18 @@ def provide_case(workload: Workload, models: Path) -> Case:
     with threadpool_limits(1):
         expected = library.predict(records)
     requests = Target("", {"Content-Type": "application/json"}, bodies[0], bodies[1:])
-    return Case(workload.name, folder / workload.name / "ensemble.yaml", pickled, requests, expected)
+    manifest = folder / workload.name / "ensemble.yaml"
+    return Case(workload.name, manifest, pickled, requests, workload.connections, expected)
+
+
+def is_same_result(result: Any, expected: Any) -> bool:
+    """Return whether a result has the expected keys and texts, and numbers within the tolerance."""
+    if isinstance(expected, dict):
+        has_keys = result.keys() == expected.keys()
+        return has_keys and all(is_same_result(result[key], value) for key, value in expected.items())
+    if isinstance(expected, str):
+        return bool(result == expected)
+    return np.allclose(np.reshape(result, np.shape(expected)), expected, rtol=0, atol=TOLERANCE)
 
 
 def require_library_results(case: Case, requests: Target) -> None:
@@ -197,10 +235,10 @@ def require_library_results(case: Case, requests: Target) -> None:
     targets = [replace(requests, body=body) for body in bodies]
     with ThreadPoolExecutor(CHECKED_RECORDS) as pool:
         responses = list(pool.map(partial(ask, timeout=TIMEOUT_SECONDS), targets))
-    predictions = [json.loads(response)["predictions"] for response in responses]
-    difference = np.abs(np.reshape(predictions, case.expected.shape) - case.expected).max()
-    if not difference <= TOLERANCE:
-        raise RuntimeError(f"{case.name}: {requests.url} differs from the library's results by {difference:.2g}")
+    for response, expected in zip(responses, case.expected, strict=True):
+        (result,) = json.loads(response)["predictions"]
+        if not is_same_result(result, expected):
+            raise RuntimeError(f"{case.name}: {requests.url} returned {result}, and the library {expected}")
 
 
 def await_checked_responses(case: Case, server: Server, url: str) -> Running:
@@ -210,7 +248,7 @@ def await_checked_responses(case: Case, server: Server, url: str) -> Running:
     server.first_answer(requests, TIMEOUT_SECONDS)
     seconds = time.perf_counter() - started
     require_library_results(case, requests)
-    return Running(requests, seconds)
+    return Running(requests, case.connections, seconds)
 
 
 @contextmanager
@@ -226,7 +264,7 @@ def serve_with_mosec(case: Case, peer: Peer, installation: Mapping[str, str]) ->
 
 def measure_peer(mosec: Running, seconds: float, warm_seconds: float = WARM_SECONDS) -> Load:
     """Put mosec under load, and return when it is idle again."""
-    load = wrk(mosec.requests, CONNECTIONS, seconds, warm_seconds)
+    load = wrk(mosec.requests, mosec.connections, seconds, warm_seconds)
     time.sleep(load.p99_ms / 1000)  # it finishes the requests that wrk has left
     return load
 
@@ -235,7 +273,7 @@ def start_best_peer(case: Case, installation: Mapping[str, str], servers: ExitSt
     """Start each configuration of mosec, and return the fastest. The others stay idle."""
     running = {}
     rates = {}
-    for peer in PEERS:
+    for peer in list_peers(case.connections):
         running[peer] = servers.enter_context(serve_with_mosec(case, peer, installation))
         rates[peer] = measure_peer(running[peer], TRIAL_SECONDS, TRIAL_WARM_SECONDS).per_second
         progress(f"{case.name}: mosec with {peer.processes} x {peer.batch} serves {rates[peer]:.0f} requests/s")
@@ -251,7 +289,7 @@ def measure_start(case: Case, seconds: float, starts: Starts) -> None:
         ours = await_checked_responses(case, server, f"{model}:predict")
         starts.first_response_seconds.append(ours.first_response_seconds)
         try:
-            starts.loads.append(wrk(ours.requests, CONNECTIONS, seconds, WARM_SECONDS))
+            starts.loads.append(wrk(ours.requests, case.connections, seconds, WARM_SECONDS))
         except FailedRequestsError as error:
             # The worst ratio must show this, and the other ensembles are still of interest.
             progress(f"{case.name}: counted as 0 requests/s: {error}")
@@ -277,10 +315,11 @@ def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Star
 
 
 def compare_with_mosec(
-    workload: Workload, models: Path, installation: Mapping[str, str], effort: Effort
+    workload: Workload | FunctionWorkload, models: Path, installation: Mapping[str, str], effort: Effort
 ) -> list[Comparison]:
     """Measure one ensemble at a first start and at a restart."""
     case = provide_case(workload, models)
+    effort = replace(effort, seconds=max(effort.seconds, workload.min_seconds))
     with ExitStack() as servers:
         peer, mosec = start_best_peer(case, installation, servers)
         measured = measure_starts(case, mosec, effort)
@@ -294,7 +333,7 @@ def compare_with_mosec(
             start,
             f"{median(starts.rates):,.0f}",
             f"{median(starts.peer_rates):,.0f}",
-            f"{rate_ratio:.2f}",
+            f"{rate_ratio:.2f} ({verdict(rate_ratio, workload.min_ratio)})",
             f"{median(load.p99_ms for load in starts.loads):.0f}",
             f"{median(starts.peer_p99_ms):.0f}",
             f"{median(starts.first_response_seconds):.1f}",
@@ -313,31 +352,35 @@ def describe_worst(comparisons: Sequence[Comparison], start: str) -> list[str]:
     cells = {
         "ensemble": f"worst: {worst.name}",
         "start": start,
-        "ratio": f"{worst.ratio:.2f} ({verdict(worst.ratio, MIN_RATIO)})",
+        "ratio": f"{worst.ratio:.2f}",
     }
     return [cells.get(column, "") for column in HEADER]
 
 
-def describe_method(workloads: Sequence[Workload], effort: Effort) -> str:
+def describe_method(workloads: Sequence[Workload | FunctionWorkload], effort: Effort) -> str:
     """Return the text above the table."""
     ensembles = "; ".join(f"`{workload.name}` is {workload.description}" for workload in workloads)
     return (
         f"{ensembles}. The models have their libraries' default settings, and are trained on {TRAINING_ROWS:,} "
         "synthetic rows: texts, or 32 numbers with 3% nulls and 8 categories. On a table, each scikit-learn member is "
         f"a pipeline with a ColumnTransformer. wrk posts {RECORDS} different JSON records, one in each request, over "
-        f"{CONNECTIONS} connections from the same cores. ensemblectl runs plain `up` on the unedited manifest, without "
+        f"{Workload.connections} connections from the same cores. "
+        "ensemblectl runs plain `up` on the unedited manifest, without "
         "thread variables. A first start has an empty cache, and a restart has the cache that it left after tuning. "
         f"After a server's first response, {CHECKED_RECORDS} responses are compared with the library's results. Load "
         f"then begins at once, with {WARM_SECONDS} s of warm-up and {effort.seconds:g} s that count; p99 covers both. "
         "A run with a failed request counts as 0 requests/s. mosec gets the same warm-up. It has one thread in each "
-        f"process and `n_jobs=1`, batches requests within 2 ms, and runs the fastest of {len(PEERS)} configurations. "
-        f"Its figures are the means of a run before and a run after each start. Rounds: {effort.rounds}, with medians."
+        "process and `n_jobs=1`, batches requests within 2 ms, and runs the fastest of three configurations. "
+        f"Its figures are the means of a run before and a run after each start. Rounds: {effort.rounds}, with medians. "
+        f"The `record-` and `predict-` ensembles have records of their own, {FunctionWorkload.connections} "
+        f"connections, and at least {FunctionWorkload.min_seconds:g} s. For the former, mosec loops over the same "
+        "functions, and calls each model once for a batch. For the latter, it calls the same function for each record."
     )
 
 
-def select_workloads() -> list[Workload]:
+def select_workloads() -> list[Workload | FunctionWorkload]:
     """Return the ensembles that the variable ONLY names, or all."""
-    workloads = {workload.name: workload for workload in WORKLOADS}
+    workloads = {workload.name: workload for workload in (*WORKLOADS, *FUNCTION_WORKLOADS)}
     only = os.environ.get("ONLY")
     names = only.split(",") if only else list(workloads)
     if not set(names) <= set(workloads):
@@ -358,5 +401,16 @@ def measure_breadth(effort: Effort) -> Report:
     return Report(describe_method(workloads, effort), HEADER, rows)
 
 
+def build_cases() -> None:
+    """Write the selected ensembles and their requests, for profiling by hand."""
+    if not os.environ.get("MODELS"):
+        sys.exit("BUILD needs the variable MODELS, the folder to write into")
+    for workload in select_workloads():
+        print(provide_case(workload, Path(os.environ["MODELS"]).resolve()).manifest)
+
+
 if __name__ == "__main__":
-    main(measure_breadth, seconds=4, rounds=1)
+    if os.environ.get("BUILD"):
+        build_cases()
+    else:
+        main(measure_breadth, seconds=4, rounds=1)

@@ -53,6 +53,9 @@ class Workload:
     command: Literal["init", "save"]
     generate: Callable[[], Dataset]
     train: Callable[[pd.DataFrame, NDArray[Any]], Members]
+    min_ratio: float = 0.9
+    connections: int = 64
+    min_seconds: float = 0
 
 
 class LibraryEnsemble:
@@ -63,11 +66,11 @@ class LibraryEnsemble:
         self._number_names = list(table.select_dtypes("number"))
         self._other_types = dict(table.select_dtypes(exclude="number").dtypes)
 
-    def predict(self, records: Sequence[Record], *, catboost_threads: int = -1) -> NDArray[np.float64]:
+    def predict(self, records: Sequence[Record], *, catboost_threads: int = -1) -> list[Any]:
         """Return the mean of the members' probabilities or predictions, with one row for each record."""
         frame = self._build_frame(records)
-        outputs = [_predict_member(member, frame, catboost_threads) for member in self.members.values()]
-        return np.asarray(np.mean(outputs, axis=0), np.float64)
+        outputs = [predict_member(member, frame, catboost_threads) for member in self.members.values()]
+        return list(np.mean(outputs, axis=0).tolist())
 
     def _build_frame(self, records: Sequence[Record]) -> pd.DataFrame:
         columns: dict[str, Any] = {}
@@ -80,7 +83,8 @@ class LibraryEnsemble:
         return pd.DataFrame(columns)
 
 
-def _predict_member(member: Any, frame: pd.DataFrame, catboost_threads: int) -> Any:
+def predict_member(member: Any, frame: pd.DataFrame, catboost_threads: int) -> Any:
+    """Return one member's probabilities or predictions."""
     if isinstance(member, tuple):
         model, preprocess = member
         return model(preprocess(frame))

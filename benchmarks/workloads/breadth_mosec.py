@@ -46,7 +46,7 @@ class Mean(Worker):  # type: ignore[misc]
         """Return the prediction for each request of a batch. Each has one record."""
         records = [request["instances"][0] for request in data]
         predictions = self._ensemble.predict(records, catboost_threads=1)
-        return [{"predictions": [prediction]} for prediction in predictions.tolist()]
+        return [{"predictions": [prediction]} for prediction in predictions]
 
 
 if __name__ == "__main__":
