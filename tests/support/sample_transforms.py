@@ -133,6 +133,13 @@ class Identity(BatchTransform):
         return inputs
 
 
+class AddingBatchSize(BatchTransform):
+    """Breaks the contract: each row depends on the number of items in its batch."""
+
+    def preprocess(self, inputs):
+        return {"x": np.repeat(inputs["x"][:, :1], 4, axis=1) + len(inputs["x"]) - 1}
+
+
 class CountingMerges(BatchTransform):
     """Returns the number of items that it merges at once, beside the first value of each item."""
 

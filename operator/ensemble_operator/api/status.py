@@ -42,6 +42,7 @@ class ConditionType(StrEnum):
     CONTESTED = "Contested"
     """Another operator also manages the ensemble. Present only while True."""
     DRIFTED = "Drifted"
+    MERGING_STOPPED = "MergingStopped"
     """The cascade's agreement with the full ensemble is below the target. Present only while True."""
     CAPACITY_LIMITED = "CapacityLimited"
     """The ensemble serves, and further replicas wait for devices. Present only while True."""

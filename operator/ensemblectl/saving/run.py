@@ -38,6 +38,7 @@ from ensemblectl.saving.definition import read_definition, to_object_name
 from ensemblectl.saving.dependencies.packages import provide_packages
 from ensemblectl.saving.direct.rewrite import drop_transform
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.fallbacks.odd_records import describe_odd_record
 from ensemblectl.saving.fallbacks.search import run_with_fallbacks
 from ensemblectl.saving.fallbacks.single_rows import check_single_rows
 from ensemblectl.saving.folder import FUNCTIONS, GENERATED, MANIFEST, MEMBERS, SAMPLES, draft_folder
@@ -247,6 +248,12 @@ def _run_variant(
     elif plain.definition.is_batched and plain.definition.has_user_code:
         # An axis of folds, or a tuple of columns, may be as long as the batch by chance.
         plain.run(runs[0].sample.append(sample.take([0])))
+        cause = describe_odd_record(plain, runs[0], record)
+        if cause is not None:
+            # Single rows are no remedy for random code, or for code that mixes the records of `data` too.
+            check_repeatable(plain, runs)
+            _check_batching(plain, data, runs, record, [])
+            raise SaveError(cause)
     return runs
 
 

@@ -257,6 +257,8 @@ class TransformWorkerStatus:
     """CPU time of its processes."""
     errors: int
     """Rejected items and exceptions."""
+    merging_stopped: bool = False
+    """Whether it runs each request alone, because an item has depended on the other items of its batch."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ensemble_runtime.functions.result_values import split_result
+from ensemble_runtime.functions.row_order import check_row_order
 
 
 def forward_record(record: Any) -> Any:
@@ -22,5 +23,8 @@ def preprocess_forwarded(function: Callable[[Any], Any], forwarded: Any) -> Any:
 
 def zip_columns(function: Callable[[Any, Any], Any], outputs: Any, frame: Any) -> list[tuple[Any, ...]]:
     """Call a batched function that returns a tuple of columns, and return a tuple for each record."""
-    columns = [split_result(column, len(frame)) for column in function(outputs, frame)]
+    result = function(outputs, frame)
+    if frame.index.is_monotonic_increasing:  # `save` also passes `data` with its own index
+        check_row_order(result, len(frame))
+    columns = [split_result(column, len(frame)) for column in result]
     return list(zip(*columns, strict=True))

@@ -13,6 +13,7 @@ import numpy as np
 
 from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.member import concatenate, select_rows
+from ensemble_runtime.functions.row_order import PermutedRowsError
 from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.tables.blocks import decode_frame
@@ -76,28 +77,40 @@ class Items:
             file.write(content.data)
 
 
+_GroupFunction = Callable[[Items, Tensors], dict[str, Array]]
+
+
 class RecordBatch:
     """The records of several requests, in groups that get the same dtypes."""
 
-    def __init__(self, layout: Record, tensors: Tensors) -> None:
+    def __init__(self, layout: Record, tensors: Tensors, groups: list[Array] | None = None) -> None:
+        """`groups` divides records that have the same dtypes."""
         self.tensors = tensors
-        self._groups = group_rows(layout.columns, tensors)
+        self._layout = layout
+        self._groups = groups or group_rows(layout.columns, tensors)
         if self._groups is None:
             self._items = [Items(layout, tensors)]
         else:
             self._items = [Items(layout, select_rows(tensors, rows)) for rows in self._groups]
 
-    def map_groups(self, function: Callable[[Items, Tensors], dict[str, Array]], outputs: Tensors) -> Tensors:
+    def map_groups(self, function: _GroupFunction, outputs: Tensors) -> dict[str, Array]:
         """Apply a function to each group and its rows of `outputs`, and return the results in the records' order."""
         if self._groups is None:
-            return function(self._items[0], outputs)
+            return self._apply(function, self._items[0], outputs)
         results = []
         for rows, items in zip(self._groups, self._items, strict=True):
-            result = function(items, select_rows(outputs, rows))
+            result = self._apply(function, items, select_rows(outputs, rows))
             if count_rows(result) != len(rows):
                 raise TransformError(f"a function returned {count_rows(result)} rows for {len(rows)} records")
             results.append(result)
         return concatenate(results, self._groups)
+
+    def _apply(self, function: _GroupFunction, items: Items, outputs: Tensors) -> dict[str, Array]:
+        try:
+            return function(items, outputs)
+        except PermutedRowsError as error:
+            groups = error.groups
+        return RecordBatch(self._layout, items.tensors, groups).map_groups(function, outputs)
 
 
 def _delete_files(paths: dict[tuple[str, int], Path]) -> None:

@@ -22,6 +22,7 @@ from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Funct
 from ensemble_runtime.functions.records import Items, RecordBatch, select_arguments
 from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result, split_result
 from ensemble_runtime.functions.results import read_results
+from ensemble_runtime.functions.row_order import PermutedRowsError, check_row_order
 from ensemble_runtime.functions.selection import ColumnCopy
 from ensemble_runtime.functions.structures import flatten_arguments, pad_rows, rebuild, serialize, to_array
 from ensemble_runtime.functions.values import decode_value, encode_leaves, name_results
@@ -108,6 +109,7 @@ class _Functions(Transform[FunctionsOptions]):
                 continue
             if layout.selection is None:
                 arguments = self._call(layout.name, function, self._make_argument(items), is_reading_item=True)
+                check_row_order(arguments, items.count)
             else:
                 arguments = select_arguments(items.make_frame(), layout.selection)
             rows |= _encode_arguments(layout, arguments)
@@ -148,6 +150,7 @@ class _Functions(Transform[FunctionsOptions]):
 
     def _call_last_function(self, value: Any, items: Items) -> dict[str, Array]:
         result = self._call(self.options.last_function, self._last_function, value, self._make_argument(items))
+        check_row_order(result, items.count)
         return self._encode_result(result, items)
 
     def _decode_combined(self, outputs: Tensors) -> Any:
@@ -195,7 +198,7 @@ class _Functions(Transform[FunctionsOptions]):
         try:
             with self._lock, apply_placement():
                 return function(*arguments)
-        except InvalidItemError:
+        except (InvalidItemError, PermutedRowsError):
             raise
         except Exception as error:  # the user's code may raise anything
             message = f"function '{name}' raised {summarize_error(error)}"

@@ -40,6 +40,8 @@ class TransformTable:
         # The worker, and the supervisor after it has exited.
         self.ready = allocator.words(count)
         self.exits_since_ready = allocator.words(count)
+        self.has_stopped_merging = allocator.words(WORKER_SETS)
+        """By set: 1 after one of its workers has found that an item depends on the other items of its batch."""
         # The worker.
         self.was_ready = allocator.words(count)
         self.items = allocator.words(count)

@@ -62,6 +62,7 @@ def _stop_worker_set(arena: Arena, worker_set: int, workers: Mapping[int, Proces
         table.was_ready[worker] = 0
         table.exits_since_ready[worker] = 0
         table.load_errors[worker].set("")
+    table.has_stopped_merging[worker_set] = 0
     table.is_running[worker_set] = 0
 
 

@@ -12,16 +12,21 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.tables.column_values import NULL_TEXT, Array, convert_column
+from ensemble_runtime.tables.column_values import INTEGER_LIMITS, NULL_TEXT, Array, convert_column
 from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column, group_by_tensor
 from ensemble_runtime.tables.frames import FLOAT_DTYPES, decode_values, to_pandas
 from ensemble_runtime.tables.json_values import dump_json
 
 
 def decode_frame(columns: Sequence[Column], tensors: Mapping[str, Array]) -> Any:
-    """Return a DataFrame with these columns, which shares no memory with the tensors."""
+    """Return a DataFrame with these columns, which shares no memory with the tensors.
+
+    Raises:
+        ValueError: The dtype of a column cannot hold a value exactly.
+    """
     import pandas
 
+    _reject_rounded_integers(columns, tensors)
     blocks: dict[tuple[str, str], list[Column]] = {}
     others = {}
     for column in columns:
@@ -49,6 +54,22 @@ def decode_frame(columns: Sequence[Column], tensors: Mapping[str, Array]) -> Any
         return frame
     positions = {name: position for position, name in enumerate(names)}
     return frame.take([positions[name] for name in ordered_names], axis=1)
+
+
+def _reject_rounded_integers(columns: Sequence[Column], tensors: Mapping[str, Array]) -> None:
+    """The gateway accepts any number in a column of integers that may also have fractions."""
+    limit = INTEGER_LIMITS["FP64"]
+    integers = [column for column in columns if column.type is ColumnType.INTEGER]
+    for tensor, block_columns in group_by_tensor(integers).items():
+        if tensors[tensor].dtype.kind != "f":
+            continue
+        positions = [column.position for column in block_columns]
+        is_large = (np.abs(tensors[tensor][:, positions]) >= limit).any(axis=0)
+        if is_large.any():
+            raise ValueError(
+                f"{block_columns[is_large.argmax()].name}: expected an integer of less than {limit} in magnitude; "
+                "for larger ones, add such a record to `data`, and save the ensemble again"
+            )
 
 
 def _decode_block(columns: Sequence[Column], tensors: Mapping[str, Array]) -> Array:

@@ -136,7 +136,10 @@ def _to_recorded_dtype(column: FrameColumn, elements: Array) -> Any:
         return _to_arrow_series(column, values)
     if dtype == "object":  # pandas would take lists of one length for a further axis
         return pandas.Series(np.fromiter(values, object, len(values)), dtype=object)
-    return pandas.Series(values, dtype=dtype)
+    try:
+        return pandas.Series(values, dtype=dtype)
+    except (OverflowError, TypeError) as error:
+        raise ValueError(f"{column.name}: expected values of the dtype {column.dtype}") from error
 
 
 def _to_arrow_series(column: FrameColumn, values: list[Any]) -> Any:
@@ -233,12 +236,21 @@ def _to_datetimes(column: FrameColumn, texts: Array) -> Any:
 def group_rows(columns: Sequence[FrameColumn], tensors: Any) -> list[Array] | None:
     """Return the groups of rows that get the same dtypes, or None if all rows do. See `select` for `tensors`."""
     varying = []
+    new_categories = []
     for column in columns:
         if not column.has_varying_dtype:
             continue
         keys = _find_dtype_keys(column, column.select(tensors))
-        if keys.any() and (keys != keys[0]).any():
+        is_uniform = not keys.any() or (keys == keys[0]).all()
+        if is_uniform:
+            continue
+        if column.extends_categories:
+            new_categories.append(keys)
+        else:
             varying.append(keys)
+    # `save` has found that the code ignores the list of categories, so all rows with new ones can share a call.
+    if new_categories:
+        varying.append(np.any(new_categories, axis=0))
     if not varying:
         return None
     _, groups = np.unique(np.stack(varying, axis=1), axis=0, return_inverse=True)
@@ -267,8 +279,8 @@ def map_row_groups(
 def _find_dtype_keys(column: FrameColumn, elements: Array) -> Array:
     """Return a number for each row that is equal for equal dtypes, and 0 if the recorded dtype holds its value."""
     if column.extends_categories:
-        keys = dict.fromkeys((*list_categories(column), get_null(column)), 0)
-        return np.array([keys.setdefault(value, len(keys)) for value in decode_values(column, elements)])
+        known = {*list_categories(column), get_null(column)}
+        return np.array([value not in known for value in decode_values(column, elements)])
     if column.type is ColumnType.TIMESTAMP:
         return _number_utc_offsets(column, elements)
     if elements.dtype.kind == "S":

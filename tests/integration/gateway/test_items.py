@@ -463,7 +463,8 @@ def test_client_polls_the_progress_of_its_own_request(start_items: Start, tmp_pa
 
 def test_transform_workers_appear_in_metrics_and_statistics(photos: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     worker = TransformWorkerStatus("transform-0", True, 1, restarts=2, items=3, rows=40, busy_seconds=0.5, errors=1)
-    health = replace(photos.pipeline.health(), transform_workers=(worker,))
+    health = replace(photos.pipeline.health(), transform_workers=(replace(worker, merging_stopped=True),))
     monkeypatch.setattr(photos.pipeline, "health", lambda: health)
     assert b'ensemble_transform_rows_total{worker="transform-0"} 40.0' in photos.get("/metrics").body
     assert photos.get("/v2/models/stats").json["model_stats"][0]["transform_workers"][0]["items"] == 3
+    assert b'ensemble_transform_merging_stopped{worker="transform-0"} 1.0' in photos.get("/metrics").body

@@ -353,7 +353,7 @@ async def serve_batches(client: Any, log: str) -> None:
 
     await stage.check(*(make_item(value) for value in range(1000)), sign=-1)
     await asyncio.gather(*(stage.check(make_item(value), sign=-1) for value in range(16)))
-    assert read_batch_sizes() == [1000, 16]
+    assert read_batch_sizes() == [1000, 16, 1]  # the guard repeats one item
 
     for action in (Action.REJECT, Action.CRASH):
         others = [stage.check(make_item(value), make_item(-value), sign=-1) for value in range(2, 9)]
@@ -430,12 +430,28 @@ def test_small_requests_pass_a_batched_transform_as_one(run: Any, simulated: Any
     run(simulated(transforms=[transform]), "serve_merged_requests")
 
 
+async def serve_dependent_rows(client: Any) -> None:
+    stage = Stage(client)
+    await stage.check(make_item(1))
+    assert not stage.count("merging_stopped")
+    for _ in range(3):
+        await asyncio.gather(*(stage.check(make_item(value)) for value in range(16)))
+    assert all(worker.merging_stopped for worker in stage.workers())
+    assert not stage.count("errors")
+    await stage.settle()
+
+
+def test_requests_run_alone_once_a_row_depends_on_its_batch(run: Any, simulated: Any) -> None:
+    run(simulated(transforms=[declare("AddingBatchSize", batched=True)]), "serve_dependent_rows")
+
+
 async def serve_slices(client: Any, log: str) -> None:
     stage = Stage(client)
     items = [make_item(value) for value in range(2049)]
     await asyncio.gather(stage.check(*items, sign=-1), stage.check(make_item(7), sign=-1))
     batch_sizes = await asyncio.to_thread(Path(log).read_text)
-    assert batch_sizes.split() == ["1025", "1024", "1"]  # the small request joins the first slice
+    # The small request joins the first slice, of which the guard repeats one item.
+    assert batch_sizes.split() == ["1025", "1", "1024", "1"]
 
     for bad_item in (1500, 2048):
         rejected = make_item(0, action=Action.REJECT)

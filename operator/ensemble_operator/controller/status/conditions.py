@@ -58,6 +58,10 @@ HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
     ConditionType.PROGRESSING: "False",
 }
 """The healthy status of each condition, with causes ordered before their effects."""
+_MERGING_MESSAGE = (
+    "the preprocessing of an item has depended on other requests, so earlier responses may be wrong, and a replica now "
+    "runs each request alone; make each row independent of the others"
+)
 _DRIFT_MESSAGE = (
     "the cascade's agreement with the full ensemble fell below the target, so its thresholds were widened and more "
     "members run; find new thresholds on recent data with `ensemblectl evaluate --write`"
@@ -171,6 +175,8 @@ class RuntimeStats:
     """The results of autotuning that new pods may reuse."""
     version_mismatch: str = ""
     """Names the served models that were trained with other library versions, and both versions."""
+    has_stopped_merging: bool = False
+    """Whether the transforms of a replica run each request alone, because an item has depended on its batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +222,8 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         conditions.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
     if view.observed.drifted:
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
+    if view.observed.has_stopped_merging:
+        conditions.append(Condition(ConditionType.MERGING_STOPPED, "True", "RowsInteract", _MERGING_MESSAGE))
     conditions += _scaling_condition(view, before)
     conditions += _avoidance_condition(view.decision)
     ensemble, decision = view.ensemble, view.decision

@@ -27,6 +27,7 @@ _MAX_MESSAGE_LENGTH = 1024
 _HEALTHY_STATUS: Mapping[ConditionType, str] = {
     **HEALTHY_STATUS,
     ConditionType.DRIFTED: "False",
+    ConditionType.MERGING_STOPPED: "False",
     ConditionType.SCALING_ACTIVE: "True",
     ConditionType.NODES_AVOIDED: "False",
 }

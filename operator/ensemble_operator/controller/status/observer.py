@@ -120,6 +120,7 @@ class PodSample:
     requests: float = 0.0
     seconds: float = 0.0
     """Like `rows`, the requests and the sum of their latencies."""
+    has_stopped_merging: bool = False
 
 
 class PodObserver:
@@ -203,6 +204,7 @@ class PodObserver:
             engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
             decisions = _read_decisions(stats)
             mismatch = _read_version_mismatch(stats)
+            has_stopped_merging = _has_stopped_merging(stats)
             stats = stats if pod.is_head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             requests, seconds = _read_latencies(stats)
@@ -222,7 +224,18 @@ class PodObserver:
         grown = before is not None and pod.is_head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
         self._samples[pod.uid] = PodSample(
-            name, uuids, rows, moment, rate, drifted, engines, decisions, mismatch, requests, seconds
+            name,
+            uuids,
+            rows,
+            moment,
+            rate,
+            drifted,
+            engines,
+            decisions,
+            mismatch,
+            requests,
+            seconds,
+            has_stopped_merging,
         )
 
 
@@ -265,7 +278,15 @@ def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> Runtim
     drifted = any(sample.drifted for _, sample in found)
     decisions = select_valid_decisions(dict(sorted(entry for _, x in found for entry in x.decisions.items())))
     mismatch = "; ".join(sorted({sample.version_mismatch for _, sample in found} - {""}))[:_MAX_MISMATCH_LENGTH]
-    return RuntimeStats(uuids, rate, drifted=drifted, engines=engines, decisions=decisions, version_mismatch=mismatch)
+    return RuntimeStats(
+        uuids,
+        rate,
+        drifted=drifted,
+        engines=engines,
+        decisions=decisions,
+        version_mismatch=mismatch,
+        has_stopped_merging=any(sample.has_stopped_merging for _, sample in found),
+    )
 
 
 def damp_rate(published: float | None, rate: float | None) -> float | None:
@@ -286,6 +307,11 @@ def _read_decisions(stats: dict[str, Any]) -> dict[str, str]:
 def _read_version_mismatch(stats: dict[str, Any]) -> str:
     mismatches = [text for model in stats["model_stats"] for text in model.get("version_mismatches", ())]
     return "; ".join(mismatches)[:_MAX_MISMATCH_LENGTH]
+
+
+def _has_stopped_merging(stats: dict[str, Any]) -> bool:
+    workers = [worker for model in stats["model_stats"] for worker in model.get("transform_workers", ())]
+    return any(worker.get("merging_stopped") for worker in workers)
 
 
 def _read_engines(cell: dict[str, Any]) -> dict[str, Any]:

@@ -54,7 +54,9 @@ def check_single_rows(plain: PlainEnsemble, data: Any, record: Record, runs: Seq
     # The unchanged copy exposes counts of values.
     for changes in ({}, *resize_lists(record, first.records[0]), *nulls):
         changed = plain.try_change(first, changes)
-        if changed is not None and plain.prober.attempt(_differs_together, plain, [*neighbours, changed]):
+        # A null may change the dtype of its neighbours, which are right alone; see `odd_records`.
+        first_row = len(neighbours) if any(changes is null for null in nulls) else 0
+        if changed is not None and plain.prober.attempt(_differs_together, plain, [*neighbours, changed], first_row):
             raise describe_dependence(_SUBJECT)
 
 
@@ -95,11 +97,11 @@ def _run_frame(plain: PlainEnsemble, frame: Any, rows: Sequence[int]) -> Run:
     return Run(sample, arguments, {name: flat.take_rows(rows) for name, flat in outputs.items()}, ())
 
 
-def _differs_together(plain: PlainEnsemble, runs: Sequence[Run]) -> bool:
+def _differs_together(plain: PlainEnsemble, runs: Sequence[Run], first_row: int) -> bool:
     sample = runs[0].sample
     for run in runs[1:]:
         sample = sample.append(run.sample)
-    return not _is_same(_run_frame(plain, sample.frame, range(len(runs))), runs)
+    return not _is_same(_run_frame(plain, sample.frame, range(first_row, len(runs))), runs[first_row:])
 
 
 def _reads_index(plain: PlainEnsemble, frame: Any, runs: Sequence[Run]) -> bool:

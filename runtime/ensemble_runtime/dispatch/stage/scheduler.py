@@ -361,7 +361,8 @@ class StageScheduler:
     def _start_batch(self, batch: Sequence[Job], worker: WorkerConnection) -> None:
         for job in batch:
             self._queue.remove(job)
-        for group in group_requests(batch, self._max_merged_rows):
+        has_stopped_merging = self._table.has_stopped_merging[self._table.find_set(worker.worker)]
+        for group in group_requests(batch, 0 if has_stopped_merging else self._max_merged_rows):
             job = group[0] if len(group) == 1 else self._merge_requests(group)
             if not job.tasks:
                 self._create_tasks(job)

@@ -196,6 +196,8 @@ def _collect_transform_workers(workers: Collection[TransformWorkerStatus]) -> It
         yield _counter(f"ensemble_transform_{field}", text, values, "worker")
     ready = {worker.name: float(worker.ready) for worker in workers}
     yield _gauge("ensemble_transform_ready", "Whether the transform worker is ready.", ready, "worker")
+    stopped = {worker.name: float(worker.merging_stopped) for worker in workers}
+    yield _gauge("ensemble_transform_merging_stopped", "Whether it must run each request alone.", stopped, "worker")
 
 
 def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:

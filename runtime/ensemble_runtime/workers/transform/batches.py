@@ -25,6 +25,7 @@ from ensemble_runtime.shm.transform_channel import (
 )
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.workers.transform.guard import MergeGuard, copy_tensors
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _MERGED_FAILURE = TransformError("one of several merged requests has failed")
@@ -37,6 +38,7 @@ class BatchRunner:
         self._chain = chain
         self._session = session
         self._keeps_outputs = keeps_outputs
+        self._guard = MergeGuard(chain.preprocess)
         self._waiting: queue.SimpleQueue[list[Start | Drop]] = queue.SimpleQueue()
         self._steps: dict[int, list[Tensors]] = {}
         """The result of `Chain.list_step_inputs` for each task that has been preprocessed and has not ended."""
@@ -76,8 +78,7 @@ class BatchRunner:
 
     def _preprocess(self, batch: Sequence[Start]) -> list[Reply]:
         try:
-            inputs = {name: np.concatenate([start.inputs[name] for start in batch]) for name in batch[0].inputs}
-            steps = self._chain.list_step_inputs(inputs)
+            steps = self._run_guarded(batch)
         except Exception as error:
             if len(batch) == 1:
                 return [self._report_bad_request(batch[0], error)]
@@ -98,6 +99,21 @@ class BatchRunner:
             offers.append(Offer(start.task, count, _list_shapes(steps[-1]), needs_members=needs_members))
             first += count
         return offers
+
+    def _run_guarded(self, batch: Sequence[Start]) -> list[Tensors]:
+        """Return the result of `Chain.list_step_inputs`. A batch that must not be merged fails, and so is divided."""
+        is_merged = len(batch) > 1 or batch[0].is_merged
+        if is_merged and self._session.has_stopped_merging:
+            raise TransformError("the requests must run alone")
+        steps = self._chain.list_step_inputs(_concatenate_inputs(batch))
+        if not is_merged or not self._guard.is_sample_due():
+            return steps
+        steps = [steps[0], *map(copy_tensors, steps[1:])]
+        tensor = self._guard.find_dependent_tensor(_concatenate_inputs(batch), steps[-1])
+        if tensor is not None:
+            self._session.stop_merging(tensor)
+            raise TransformError("the requests must run alone")
+        return steps
 
     def _report_bad_request(self, start: Start, error: Exception) -> Failed:
         """Return the reply for a request that failed. If one of its items is invalid by itself, the reply names it."""
@@ -145,6 +161,10 @@ class BatchRunner:
         del self._steps[task]
         self._merged_tasks.discard(task)
         return [Filled(task), Finished(task, None)]
+
+
+def _concatenate_inputs(batch: Sequence[Start]) -> Tensors:
+    return {name: np.concatenate([start.inputs[name] for start in batch]) for name in batch[0].inputs}
 
 
 def _split_by_shapes(starts: Sequence[Start]) -> list[list[Start]]:

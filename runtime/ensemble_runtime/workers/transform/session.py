@@ -115,6 +115,20 @@ class WorkerSession:
         signals = output_disagreement(spec, values, [weights[member] for member in present], predictions)
         return {**result, **{SIGNAL_PREFIX + name: signals[:, i] for i, name in enumerate(SIGNALS)}}
 
+    @property
+    def has_stopped_merging(self) -> bool:
+        """Whether each request must get a call of its own."""
+        return bool(self._table.has_stopped_merging[self._table.find_set(self._worker)])
+
+    def stop_merging(self, tensor: str) -> None:
+        """Make all workers with these transforms run each request alone, because a tensor depends on its batch."""
+        self._table.has_stopped_merging[self._table.find_set(self._worker)] = 1
+        logger.error(
+            "stopped merging requests, because the preprocessing returns another '%s' for an item alone than in its "
+            "batch; earlier responses may be wrong, so make each row independent of the others",
+            tensor,
+        )
+
     def count_items(self, items: int) -> None:
         """Count started items."""
         self._increment(self._table.items, items)

@@ -301,6 +301,14 @@ def test_frozen_ensemble_keeps_its_plan_fields():
     }
 
 
+def test_stopped_merging_sets_a_condition_and_an_event():
+    before = compute_status(view(), {}, NOW)
+    stopped = compute_status(view(observed=RuntimeStats(has_stopped_merging=True)), before, LATER)
+    assert conditions(stopped)["MergingStopped"] == ("True", "RowsInteract")
+    (event,) = events_for_transitions(before, stopped)
+    assert (event.type, event.reason) == ("Warning", "RowsInteract")
+
+
 def test_drifted_cascade_sets_a_condition_and_an_event():
     before = compute_status(view(), {}, NOW)
     drifted = compute_status(view(observed=RuntimeStats(drifted=True)), before, LATER)

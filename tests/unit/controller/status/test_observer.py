@@ -174,6 +174,23 @@ def test_widened_cascade_is_reported_as_drifted():
     assert published == [False, False, True]
 
 
+def test_worker_that_has_stopped_merging_is_reported():
+    published = []
+
+    async def scenario():
+        cache = ObjectCache()
+        cache.observe(PODS, pod("one"))
+        async with Runtime() as runtime:
+
+            async def stop_merging():
+                runtime.more = {"transform_workers": [{"merging_stopped": bool(runtime.more)}]}
+
+            await poll(PodObserver(cache, lambda _, seen: published.append(seen), runtime.port), 3, stop_merging)
+
+    asyncio.run(scenario())
+    assert [seen.has_stopped_merging for seen in published] == [False, False, True]
+
+
 def test_stats_are_cleared_when_the_pod_is_gone(clock):
     published = []
 
