@@ -33,6 +33,7 @@ from ensemblectl.saving.columns import (
 from ensemblectl.saving.definition import Definition, Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.plain import Flat, is_table
+from ensemblectl.saving.row_sizes import VariableAxes
 from ensemblectl.saving.writers.tabular import list_category_columns
 
 _CATEGORIES_SUFFIX = "categories"
@@ -234,11 +235,17 @@ def measure_length(specs: Sequence[TensorSpec], tensors: Mapping[str, Array]) ->
     return max(lengths)
 
 
-def choose_length_limit(specs: Sequence[TensorSpec], longest: int) -> int:
-    """Return a limit for the variable axes that lies well beyond the longest row of the sample."""
+def choose_length_limit(specs: Sequence[TensorSpec], rows: Sequence[Tensors], sample_runs: int) -> int:
+    """Return a limit for the variable axes beyond the sample's longest row. Later `rows` are those of probes."""
+    lengths = [measure_length(specs, tensors) for tensors in rows]
+    longest = max(lengths[:sample_runs])
     axes = max(spec.shape.count(-1) for spec in specs)
     margin = 4 if axes == 1 else 2
-    return max(_MIN_LENGTHS.get(axes, _MIN_VOLUME_LENGTH), round_up(margin * longest))
+    limit = max(_MIN_LENGTHS.get(axes, _MIN_VOLUME_LENGTH), round_up(margin * longest), *lengths)
+    for spec in specs:
+        shapes = [tensors[spec.name].shape[1:] for tensors in rows]
+        limit = int(min(limit, VariableAxes.find(shapes, sample_runs).max_limit))
+    return max(limit, longest)
 
 
 def round_up(size: int) -> int:

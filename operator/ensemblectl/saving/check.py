@@ -17,7 +17,9 @@ from ensemble_runtime.compare.comparison import Comparison
 from ensemblectl.saving.errors import SaveError
 
 _MESSAGE_LINES = 12
-_CAUSES = "it may read a file's name, the process or its environment, or a global that has changed since"
+_CAUSES = (
+    "it may read a file's name, the process or its environment, a global that has changed since, or the order of a set"
+)
 
 
 class VerificationError(SaveError):

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from copy import copy
+from dataclasses import replace
 from functools import partial
+from itertools import cycle, islice
+from typing import Any
 
 from ensemble_runtime.compare.requests import ClockUse
 from ensemble_runtime.verification.clock import ClockWatch
 from ensemble_runtime.verification.transforms import REPLICA_REQUESTS
-from ensemblectl.saving.definition import Function, Model
-from ensemblectl.saving.equality import is_same_run
+from ensemblectl.saving.definition import Model
+from ensemblectl.saving.equality import are_same_results, is_same_output, is_same_run, is_same_value
 from ensemblectl.saving.plain import PlainEnsemble, Run
+from ensemblectl.saving.shifted_clock import copy_with_shifted_clock
 from ensemblectl.saving.signature import Signature
 
 _STEP_SECONDS = 0.5
 """No further run of a step is observed after this time."""
+
+_Step = Callable[[Any, Run], bool]
+"""Repeats a step of a run with some function or model, and returns whether the result is the same."""
 
 
 def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Run], warnings: list[str]) -> ClockUse:
@@ -24,17 +32,19 @@ def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Ru
     runs = runs[:REPLICA_REQUESTS]
     steps = []
     inputs: list[str] = []
-    for function, layout in zip(definition.functions, signature.layout.functions, strict=True):
-        if function.function is not None and _reads_clock(plain, partial(_preprocess, plain, function), runs):
-            inputs += layout.arguments.tensors
+    for index, function in enumerate(definition.functions):
+        if function.function is not None and _is_dated(
+            plain, function.function, partial(_preprocess, plain, index), runs
+        ):
+            inputs += signature.layout.functions[index].arguments.tensors
             steps.append(f"function '{function.name}'")
     members = []
     for model in definition.models:
         # A network is slow, and its export has no clock.
-        if not model.is_network and _reads_clock(plain, partial(_predict, plain, model), runs[:1]):
+        if not model.is_network and _is_dated(plain, model.model, partial(_predict, plain, model), runs[:1]):
             members.append(model.member)
             steps.append(f"member '{model.name}'")
-    has_dated_results = _reads_clock(plain, lambda run: plain.combine(run.sample, run.outputs), runs)
+    has_dated_results = _is_dated(plain, definition.combine, partial(_combine, plain), runs)
     if has_dated_results:
         steps.append(f"function '{definition.last_function}'")
 
@@ -51,12 +61,31 @@ def have_expired(plain: PlainEnsemble, runs: Sequence[Run]) -> bool:
     return not all(is_same_run(run, plain.run(run.sample)) for run in runs)
 
 
-def _preprocess(plain: PlainEnsemble, function: Function, run: Run) -> None:
-    plain.call_function(function, run.sample)
+def _preprocess(plain: PlainEnsemble, index: int, code: Any, run: Run) -> bool:
+    function = replace(plain.definition.functions[index], function=code)
+    return is_same_value(run.arguments[index], plain.call_function(function, run.sample))
 
 
-def _predict(plain: PlainEnsemble, model: Model, run: Run) -> None:
-    plain.predict(model, run.arguments[model.function])
+def _predict(plain: PlainEnsemble, model: Model, code: Any, run: Run) -> bool:
+    output = plain.predict(replace(model, model=code), run.arguments[model.function])
+    return is_same_output(run.outputs[model.name], output)
+
+
+def _combine(plain: PlainEnsemble, code: Any, run: Run) -> bool:
+    variant = copy(plain)
+    variant.definition = replace(plain.definition, combine=code)
+    return are_same_results(run.results, variant.combine(run.sample, run.outputs))
+
+
+def _is_dated(plain: PlainEnsemble, code: Any, step: _Step, runs: Sequence[Run]) -> bool:
+    """Return whether the time may change a step's results. It does not if the step only logs its duration."""
+    if not _reads_clock(plain, partial(step, code), runs):
+        return False
+    others = [model for model in plain.definition.models if model.model is not code]
+    shifted = plain.prober.attempt(copy_with_shifted_clock, code, others)
+    if shifted is None or _reads_clock(plain, partial(step, shifted), runs):
+        return True
+    return not all(plain.prober.attempt(step, shifted, run) for run in islice(cycle(runs), REPLICA_REQUESTS))
 
 
 def _reads_clock(plain: PlainEnsemble, step: Callable[[Run], object], runs: Sequence[Run]) -> bool:

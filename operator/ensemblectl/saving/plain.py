@@ -44,6 +44,11 @@ class Flat:
         return len(counts) == 1 and counts.isdisjoint({(), (0,)}) and not self.structure.has_objects
 
     @property
+    def is_empty(self) -> bool:
+        """Whether it consists of arrays without rows."""
+        return {np.shape(leaf)[:1] for leaf in self.leaves} == {(0,)}
+
+    @property
     def rows(self) -> int:
         """The number of rows of a model's arguments. Without a batch axis, they are one row."""
         return int(np.shape(self.leaves[0])[0]) if self.has_rows else 1
@@ -84,6 +89,11 @@ class Run:
     def has_rows(self) -> bool:
         """Whether all arguments have a batch axis."""
         return all(flat.has_rows for flat in self.arguments)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether some member has received no rows."""
+        return any(flat.is_empty for flat in self.arguments)
 
     @property
     def size(self) -> int:
@@ -161,7 +171,7 @@ class PlainEnsemble:
         started = time.monotonic()
         run = self.run(sample)
         self.prober.slowest_seconds = max(self.prober.slowest_seconds, time.monotonic() - started)
-        self._has_only_rows &= run.has_rows
+        self._has_only_rows &= run.has_rows or run.is_empty
         return run
 
     def try_change(self, sample: Sample, changes: Mapping[Any, Any]) -> Run | None:

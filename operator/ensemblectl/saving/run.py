@@ -29,12 +29,13 @@ from ensemblectl.host.pool import HOSTS
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, note, show_notes
 from ensemblectl.saving.background import write_background
-from ensemblectl.saving.capture.findings import Captures, collect_captures
+from ensemblectl.saving.capture.findings import Captures, collect_captures, get_captures
 from ensemblectl.saving.capture.outside import record_opened_files
 from ensemblectl.saving.cases import StoredCases, list_cases
 from ensemblectl.saving.check import ServerCheck, VerificationError, describe_faulty_steps
 from ensemblectl.saving.clock import find_clock_use, have_expired
 from ensemblectl.saving.definition import read_definition, to_object_name
+from ensemblectl.saving.dependencies.hash_seeds import check_hash_seeds
 from ensemblectl.saving.dependencies.packages import provide_packages
 from ensemblectl.saving.direct.rewrite import drop_transform
 from ensemblectl.saving.errors import SaveError
@@ -74,6 +75,9 @@ _MAX_CALLS = 256
 _MAX_BATCHED_RECORDS = 1024
 _BATCH_RECORDS = 64
 _MAX_RUN_BYTES = 2**29
+_MAX_RUN_SECONDS = 60.0
+"""Networks from a GPU run on the CPU here, and the verification repeats their calls."""
+_MIN_RECORDS = 4
 _PROGRESS_SECONDS = 2.0
 _MANY_RECORDS = 100_000
 _BODY_MARGIN = 4
@@ -147,6 +151,7 @@ def save(
         with record_opened_files(captures.paths):
             run_variant = partial(_run_variant, data, sample, record, weighting, progress)
             plain, runs = run_with_fallbacks(definition, record, run_variant)
+        sample = sample.move_to_front(runs[0].sample.positions[0])
         warnings = list(plain.notes)
         check_repeatable(plain, runs)
         own_outputs = run_own_models(plain, runs, progress.show, warnings)
@@ -174,7 +179,7 @@ def save(
             warnings += list_unchecked_steps(samples)
         except (ValidationError, ManifestError) as error:
             raise SaveError(f"the ensemble exceeds what a manifest can declare: {error}") from error
-        drift = measure_drift(plain, signature, setup, own_outputs, warnings)
+        drift = measure_drift(plain, signature, setup, runs, own_outputs, warnings)
         check = ServerCheck(None)
         if verify:
             # A setting that does not fit the tensors should not wait for the server.
@@ -266,6 +271,7 @@ def _run_sample(plain: PlainEnsemble, data: Any, sample: Sample, record: Record,
     count = min(len(sample.records), size * _MAX_CALLS)
     runs: list[Run] = []
     held_bytes = 0
+    deadline = time.monotonic() + _MAX_RUN_SECONDS
     for first in range(0, count, size):
         progress.show(f"running plain Python: {first:,} of {count:,} records")
         batch = sample.take(range(first, min(first + size, count)))
@@ -275,9 +281,10 @@ def _run_sample(plain: PlainEnsemble, data: Any, sample: Sample, record: Record,
             check_index_unneeded(plain, data, batch)
             raise
         held_bytes += runs[-1].size
-        if held_bytes > _MAX_RUN_BYTES:
+        is_late = time.monotonic() > deadline and first + size >= _MIN_RECORDS
+        if is_late or held_bytes > _MAX_RUN_BYTES:
             break
-    return runs
+    return sorted(runs, key=lambda run: run.is_empty)  # the first run is the example for probes and exports
 
 
 def _check_batching(plain: PlainEnsemble, data: Any, runs: Sequence[Run], record: Record, warnings: list[str]) -> None:
@@ -298,6 +305,8 @@ def _verify(
     writer: _Writer, spec: dict[str, Any], cases: StoredCases, runs: Sequence[Run], warnings: list[str]
 ) -> ServerCheck:
     """Compare a server with the stored results."""
+    if get_captures().builds_sets:
+        check_hash_seeds(writer.folder)
     check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings)
     # Reading the clock excuses a difference only if the time has changed the user's own results too.
     if check.dated_steps and not have_expired(writer.plain, runs):

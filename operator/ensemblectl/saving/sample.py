@@ -72,6 +72,10 @@ class Sample:
         positions = [self.positions[row] for row in rows] if self.positions else []
         return Sample(frame, [self.records[row] for row in rows], positions)
 
+    def move_to_front(self, position: int) -> Sample:
+        """Return the records, beginning with the one at a position in `data`."""
+        return self.take(sorted(range(len(self.records)), key=lambda row: self.positions[row] != position))
+
     def change_first(self, changes: Mapping[Any, Any]) -> Sample:
         """Return only the first record, with some other values."""
         frame = self.take([0]).frame

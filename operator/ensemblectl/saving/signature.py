@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ensemble_runtime.backends.checks import summarize_error
@@ -22,6 +22,7 @@ from ensemblectl.saving.members import find_max_length, predict_tensors
 from ensemblectl.saving.outputs import MemberOutputs, declare_outputs
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import Probes
+from ensemblectl.saving.row_sizes import drop_oversized_probes
 from ensemblectl.saving.sample import add_category_examples, declare_record
 from ensemblectl.saving.unbatched.arrangement import arrange_runs
 from ensemblectl.saving.unbatched.limits import allow_any_count
@@ -72,6 +73,10 @@ def derive_signature(
         SaveError: The sample itself cannot be expressed in tensors.
     """
     cause = None
+    resized = drop_oversized_probes(runs, probes.resized)
+    if len(resized) < len(probes.resized):
+        warnings.append("a short axis of the members' rows keeps its size in `data`, because another is far longer")
+        probes = replace(probes, resized=resized, longest_text=None)
     for kept in probes.list_subsets():
         try:
             signature = _derive(plain, record, [*runs, *kept.missing], kept)
@@ -162,8 +167,10 @@ def _limit_inputs(
     limit = longest
     if not is_truncated:
         accepts = partial(_accepts_length, plain, function, layout, specs, rows[0], packs_rows)
-        longest_in_sample = max(lengths[: len(rows) - len(probes.resized)])
-        limit = find_max_length(accepts, longest, choose_length_limit(specs, longest_in_sample), plain.prober)
+        sample_runs = len(rows) - len(probes.resized)
+        limit = choose_length_limit(specs, rows, sample_runs)
+        works = max(length for length in lengths if length <= limit)
+        limit = find_max_length(accepts, works, limit, plain.prober)
     limited = [spec if spec.fixed else spec.model_copy(update={"max_length": limit}) for spec in specs]
     return _Inputs(limited, limit / longest, is_truncated)
 

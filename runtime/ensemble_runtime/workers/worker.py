@@ -59,6 +59,7 @@ from ensemble_runtime.shm.rings import (
 from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.instances import CellModel, ModelInstance, list_members
+from ensemble_runtime.workers.non_finite import can_return_non_finite
 from ensemble_runtime.workers.slow_cells import SlowCellGate
 
 _CHEAP_ROW_NS = 8e4
@@ -142,6 +143,7 @@ class Worker:
         self._counters = [arena.counters[each].data for each in self._cells]  # written one word at a time; see `Arena`
         self._flags = arena.requests.flags.data
         self._fixed = config.has_fixed_shapes
+        self._allows_non_finite = can_return_non_finite(config, config.members[self._member])
         self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
         self._gate = SlowCellGate(arena, cell, self._consumer)
         self._backoff = CellBackoff(arena, doorbells, cell, self._gate)
@@ -397,7 +399,7 @@ class Worker:
             self._count_errors(misfits)
 
     def _mark_non_finite(self, entries: Entries, part: Entries, non_finite: NDArray[np.bool_] | None) -> None:
-        if non_finite is not None:
+        if non_finite is not None and not self._allows_non_finite:
             ends = part[:, ROW_COUNT].cumsum()
             hit = np.logical_or.reduceat(non_finite, (ends - part[:, ROW_COUNT]).astype(np.intp))
             self._mark(entries, part[hit], NOT_FINITE)

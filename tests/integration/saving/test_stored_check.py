@@ -190,6 +190,37 @@ def test_function_that_reads_the_clock_serves_the_next_day(tmp_path, set_time_zo
                 check_as_a_worker(report.manifest)
 
 
+def log_duration(function):
+    def timed(*arguments):
+        started = time.time()
+        result = function(*arguments)
+        print(f"it took {time.time() - started:.3f} s")
+        return result
+
+    return timed
+
+
+def test_only_a_step_whose_result_follows_the_clock_is_excused(tmp_path):
+    launch = time.time()
+
+    def apply_discount(record):
+        return read_scan(record) * (0.9 if time.time() - launch < 10**7 else 1)
+
+    members = {"timed": (log_duration(np.abs), log_duration(read_scan)), "dated": (np.abs, apply_discount)}
+    combine = log_duration(lambda outputs, _: outputs["timed"].sum())
+    report = ensemblectl.save(tmp_path / "timed", members, combine, data=SCANS, verify=False)
+    (warning,) = [warning for warning in report.warnings if "reads the clock" in warning]
+    assert warning.startswith("function 'apply_discount'")
+
+
+def test_result_in_the_order_of_a_set_is_rejected(tmp_path):
+    def list_reasons(outputs, record):
+        return list({"large", "blurred"})
+
+    with pytest.raises(EnsembleError, match="function 'combine' depends on the hash seed"):
+        ensemblectl.save(tmp_path / "reasons", {"net": (np.abs, read_scan)}, list_reasons, data=SCANS)
+
+
 def test_clock_excuses_no_difference_while_plain_python_is_unchanged(tmp_path, monkeypatch):
     step = StepMismatch(step="the preprocessing", cause="it differs", records=(0,), reads_clock=True)
     monkeypatch.setattr(remedies, "verify_in_new_process", lambda _: ServerCheck(None, dated_steps=[step]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -27,6 +28,7 @@ class Captures:
         """Those that the pickles name."""
         self.paths: set[str] = set()
         """Those that the code has opened, and its texts that may be paths."""
+        self.builds_sets = False
         self._variables: set[str] = set()
         self._credentials = CredentialScan(os.environ)
 
@@ -44,6 +46,7 @@ class Captures:
         constants: list[object] = []
         for code in walk_code(function.__code__):
             constants += code.co_consts
+            self.builds_sets |= any(map(_is_building_set, dis.get_instructions(code)))
         for constant in constants:
             self._credentials.add_value(constant, f"a literal in `{function.__name__}`")
 
@@ -82,6 +85,11 @@ class Captures:
             f"your code uses files that are not stored: {format_names(files, _MAX_LISTED)}; to include one, read it "
             "into a variable outside the function, or mount it at an absolute path with `placement.volumes`"
         ]
+
+
+def _is_building_set(instruction: dis.Instruction) -> bool:
+    is_constructor = instruction.opname == "LOAD_GLOBAL" and instruction.argval in ("set", "frozenset")
+    return is_constructor or instruction.opname == "BUILD_SET"
 
 
 def _read_variables(function: FunctionType) -> dict[Any, Any]:

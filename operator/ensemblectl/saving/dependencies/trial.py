@@ -59,15 +59,15 @@ class Outcome(BaseModel):
     paths: set[str] = set()
 
 
-def run_trial(request: TrialRequest) -> Outcome:
-    """Run a trial in a new process and an empty folder, without GPUs."""
+def run_trial(request: TrialRequest, **variables: str) -> Outcome:
+    """Run a trial in a new process and an empty folder, without GPUs, and with further environment variables."""
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
         Path(folder, _REQUEST).write_text(request.model_dump_json(by_alias=True), "utf-8")
         with suppress(subprocess.TimeoutExpired):
             subprocess.run(
                 [sys.executable, "-P", "-m", __name__],
                 cwd=folder,
-                env=os.environ | {"CUDA_VISIBLE_DEVICES": ""},
+                env=os.environ | {"CUDA_VISIBLE_DEVICES": "", **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

@@ -182,19 +182,25 @@ def _measure_row_errors(expected: Sequence[Array], actual: Sequence[Array], tole
 
 
 def measure_drift(
-    plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, own_outputs: OwnOutputs, warnings: list[str]
+    plain: PlainEnsemble,
+    signature: Signature,
+    rule: RuleSetup | None,
+    runs: Sequence[Run],
+    own_outputs: OwnOutputs,
+    warnings: list[str],
 ) -> float:
     """Return the largest difference between the stored results and those of the user's own modules.
 
     The stored results are those of the copies, because a replica in FP32 could not reproduce the rounding of FP16.
     Results that differ in a label or a shape have no such difference, so a warning counts them.
     """
+    if not own_outputs:
+        return 0.0
     largest = 0.0
     changed_names: set[str] = set()
     changed_records = 0
     records = 0
-    for index in range(max(map(len, own_outputs.values()), default=0)):
-        run = signature.runs[index]
+    for index, run in enumerate(runs):
         outputs = {name: flats[index] for name, flats in own_outputs.items()}
         stored = _compute_results(plain, signature, rule, run)
         own = _compute_results(plain, signature, rule, replace(run, outputs={**run.outputs, **outputs}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from operator import is_not
 
 import numpy as np
 
@@ -19,7 +20,9 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.members import Batching, probe_batching
 from ensemblectl.saving.outputs import MemberOutputs
 from ensemblectl.saving.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.row_sizes import is_oversized
 from ensemblectl.saving.unbatched.causes import has_irregular_output, has_related_lengths, is_scripted
+from ensemblectl.saving.unbatched.empty_runs import pad_empty_run
 
 _UNBATCHED = Batching(has_batch_axis=False, is_rowwise=False)
 
@@ -70,6 +73,15 @@ def arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) ->
     Raises:
         SaveError: A value cannot travel either way, or only a probe does not fit the tensors of an exportable model.
     """
+    padded = [pad_empty_run(plain, run) for run in runs]
+    if any(map(is_not, padded, runs)):
+        arrangement = _arrange_runs(plain, padded, sample_runs)
+        if all(batching.is_rowwise for batching in arrangement.batchings.values()):  # a server pads only for these
+            return arrangement
+    return _arrange_runs(plain, runs, sample_runs)
+
+
+def _arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) -> Arrangement:
     definition = plain.definition
     functions = []
     batchings: dict[str, Batching] = {}
@@ -102,6 +114,7 @@ def _arrange_function(
     # One row of a ragged batch looks regular, and a Python member that gets single rows gains little from tensors.
     are_python = all(model.kind is Kind.CALLABLE or model.preprocess is not None for model in models)
     skips_tensors = definition.takes_single_rows and are_python
+    skips_tensors |= not definition.is_batched and is_oversized(values, sample_runs)
     arguments = None if skips_tensors else _try_tensors(definition, function, values, sample_runs)
     if arguments is not None:
         batchings = {model.name: _probe_member(plain, model, arguments, runs[:sample_runs]) for model in models}
