@@ -52,6 +52,7 @@ class ServerCheck:
     flips: Sequence[Comparison] = ()
     dated_steps: Sequence[StepMismatch] = ()
     """The steps that read the clock, and differ."""
+    devices: Sequence[str] = ()
 
 
 def describe_faulty_steps(steps: Sequence[StepMismatch]) -> VerificationError:
@@ -92,7 +93,7 @@ def verify_in_new_process(manifest: Path) -> ServerCheck:
         if comparison.is_mismatch:
             raise TooManyFlipsError(comparison)
     largest = max((comparison.largest_difference for comparison in comparisons), default=None)
-    return ServerCheck(largest, list(map(_read_comparison, report.get("flips", ()))), steps)
+    return ServerCheck(largest, list(map(_read_comparison, report.get("flips", ()))), steps, report.get("devices", ()))
 
 
 def _read_comparison(document: dict[str, Any]) -> Comparison:

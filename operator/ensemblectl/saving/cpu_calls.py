@@ -12,10 +12,13 @@ import torch
 from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
+from ensemble_runtime.config import Precision
+from ensemble_runtime.devices.captured_models import load_script_module
 from ensemble_runtime.devices.torch_placement import GPU_TYPES, Operator, PlacementMode
 
 _MODULE_CONVERSIONS = {"to", "cuda", "cpu", "half", "bfloat16", "float", "__set__"}
 """`Module.to` stores the results of these, so a copy would end up in the user's module."""
+_PRECISIONS = {torch.float16: Precision.FP16, torch.bfloat16: Precision.BF16}
 
 
 class CpuMode(PlacementMode):
@@ -24,6 +27,9 @@ class CpuMode(PlacementMode):
     def __init__(self, *, widens_halves: bool) -> None:
         super().__init__("cpu", widens_halves=widens_halves)
         self._copies = WeakIdKeyDictionary()
+        self._script_copies: dict[Any, Any] = {}
+        self.autocast_precision: Precision | None = None
+        """That of the code's own autocast on a GPU, which has no effect here."""
 
     @property
     def has_changed_calls(self) -> bool:
@@ -31,11 +37,31 @@ class CpuMode(PlacementMode):
         return self.seen_gpu is not None or self.has_seen_halves
 
     def __torch_function__(self, operator: Operator, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self._record_autocast()
         is_conversion = getattr(operator, "__name__", "") in _MODULE_CONVERSIONS
         if is_conversion and args and _is_on_gpu(args[0]) and _is_converting_module():
             return args[0]
         args, kwargs = tree_map_only(_is_on_gpu, self._copy, (args, kwargs))
         return super().__torch_function__(operator, types, args, kwargs)
+
+    def call_script(self, method: Any, args: Any, kwargs: Any) -> Any:
+        """Call the method of a copy on the CPU, because TorchScript reads its weights without an operator."""
+        self._record_autocast()
+        if not torch.jit.is_tracing():  # an exporter has the copy of a whole member
+            if method.owner not in self._script_copies:
+                self._script_copies[method.owner] = self._copy_script(method.owner)
+            method = self._script_copies[method.owner]._c._get_method(method.name)
+        args, kwargs = tree_map_only(_is_on_gpu, self._copy, (args, kwargs))
+        return super().call_script(method, args, kwargs)
+
+    def _copy_script(self, owner: Any) -> Any:
+        for weight in filter(_is_on_gpu, torch.jit._recursive.wrap_cpp_module(owner).parameters()):
+            self.seen_gpu = weight.device
+        return load_script_module(owner.save_to_buffer(), widens_halves=self.widens_halves)
+
+    def _record_autocast(self) -> None:
+        if torch.is_autocast_enabled("cuda"):
+            self.autocast_precision = _PRECISIONS.get(torch.get_autocast_dtype("cuda"), self.autocast_precision)
 
     def _copy(self, tensor: Any) -> Any:
         self.seen_gpu = tensor.device

@@ -23,10 +23,17 @@ def preserve_module(module: Any) -> Iterator[None]:
 def _register_attributes(stack: ExitStack, module: Any) -> None:
     """Have the stack restore a module's attributes, and the content of its lists and dictionaries."""
     for container in (vars(module), *vars(module).values()):
-        if isinstance(container, dict):
-            stack.callback(_restore_dictionary, container, list(container.items()))
-        elif isinstance(container, list):
-            stack.callback(_restore_list, container, list(container))
+        register_container(stack, container)
+
+
+def register_container(stack: ExitStack, container: Any) -> None:
+    """Have the stack restore the content of a dictionary or a list, and remove what is added to a set."""
+    if isinstance(container, dict):
+        stack.callback(_restore_dictionary, container, list(container.items()))
+    elif isinstance(container, list):
+        stack.callback(_restore_list, container, list(container))
+    elif isinstance(container, set):
+        stack.callback(container.intersection_update, set(container))
 
 
 def _restore_dictionary(dictionary: dict[Any, Any], items: list[tuple[Any, Any]]) -> None:

@@ -30,6 +30,8 @@ class SaveReport:
     was_served: bool = False
     acceleration: Mapping[str, str] = field(default_factory=dict)
     """For each member, whether it has engines. The text starts with "accelerated" or "not accelerated"."""
+    devices: Sequence[str] = ()
+    """The devices on which the members were verified: "CPU", or "GPU" with its type."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -41,7 +43,10 @@ class SaveReport:
             outcome = "the results change with the clock, so only the other steps were compared; these match"
         if self.flipped:
             outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
-        lines = [f"saved {self.manifest} (members: {formats})", outcome, *self._list_acceleration()]
+        lines = [f"saved {self.manifest} (members: {formats})", outcome]
+        if self.devices:
+            lines.append(f"verified on: {', '.join(self.devices)}")
+        lines += self._list_acceleration()
         lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
 

@@ -43,6 +43,7 @@ from ensemblectl.saving.fallbacks.odd_records import describe_odd_record
 from ensemblectl.saving.fallbacks.search import run_with_fallbacks
 from ensemblectl.saving.fallbacks.single_rows import check_single_rows
 from ensemblectl.saving.folder import FUNCTIONS, GENERATED, MANIFEST, MEMBERS, SAMPLES, draft_folder
+from ensemblectl.saving.gpu_settings import list_gpu_members
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
 from ensemblectl.saving.null_words import add_literal_values
@@ -65,6 +66,7 @@ from ensemblectl.saving.settings.merge import merge_settings
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
 from ensemblectl.saving.unbatched.limits import describe_serialized_limits, list_serialized_tensors
+from ensemblectl.saving.user_state import preserve_user_state
 from ensemblectl.saving.writers.acceleration import describe_acceleration
 from ensemblectl.saving.writers.stored import StoredMember
 from ensemblectl.verify.report import describe_flips
@@ -146,6 +148,7 @@ def save(
         tempfile.TemporaryDirectory() as scratch,
         HOSTS.keep_alive(),
         collect_captures() as captures,
+        preserve_user_state(definition),
     ):
         check_settings(settings, read_earlier(destination).tree, [model.member for model in definition.models])
         with record_opened_files(captures.paths):
@@ -183,10 +186,13 @@ def save(
         check = ServerCheck(None)
         if verify:
             # A setting that does not fit the tensors should not wait for the server.
-            merge_settings(_read_generated(draft), read_earlier(destination), settings, str(destination.resolve()))
+            merged = merge_settings(
+                _read_generated(draft), read_earlier(destination), settings, str(destination.resolve())
+            )
+            gpu_members = list_gpu_members(next(documents(merged.text)).value["spec"])
             progress.show("serving the folder from a new process", is_slow=True)
             with _naming_files(captures, sample):
-                check = _verify(writer, spec, cases, runs, warnings)
+                check = _verify(writer, spec, cases, runs, warnings, gpu_members)
             progress.show("finding the packages that the code needs")
         generated = _read_generated(draft)
         warnings += provide_packages(draft, generated["spec"], captures, runs_trials=verify)
@@ -210,6 +216,7 @@ def save(
         flipped,
         was_served=verify,
         acceleration=acceleration,
+        devices=check.devices,
     )
     with show_notes():
         note(str(report))
@@ -302,12 +309,17 @@ def _check_batching(plain: PlainEnsemble, data: Any, runs: Sequence[Run], record
 
 
 def _verify(
-    writer: _Writer, spec: dict[str, Any], cases: StoredCases, runs: Sequence[Run], warnings: list[str]
+    writer: _Writer,
+    spec: dict[str, Any],
+    cases: StoredCases,
+    runs: Sequence[Run],
+    warnings: list[str],
+    gpu_members: set[str],
 ) -> ServerCheck:
     """Compare a server with the stored results."""
     if get_captures().builds_sets:
         check_hash_seeds(writer.folder)
-    check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings)
+    check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings, gpu_members)
     # Reading the clock excuses a difference only if the time has changed the user's own results too.
     if check.dated_steps and not have_expired(writer.plain, runs):
         raise describe_faulty_steps(check.dated_steps)

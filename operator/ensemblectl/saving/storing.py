@@ -19,6 +19,7 @@ from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
 from ensemblectl.saving.definition import Kind, Model
+from ensemblectl.saving.gpu_settings import choose_precision, read_tf32_flags
 from ensemblectl.saving.pickling import pickle_objects
 from ensemblectl.saving.prober import Prober, silence_output
 from ensemblectl.saving.signature import Signature
@@ -41,6 +42,10 @@ class {class_name}({base}):
     outputs = {outputs!r}
     widens_halves = {widens_halves!r}
 '''
+_TORCH_SOURCE = """\
+    tf32_flags = {tf32_flags!r}
+    has_autocast = {has_autocast!r}
+"""
 
 
 def store_member(
@@ -58,7 +63,7 @@ def store_member(
         for write in _list_writers(task):
             try:
                 with silence_output():  # some examples are synthetic
-                    return write()
+                    return _add_precision(write(), task.model, is_eager=False)
             except Exception as error:  # exporters and model libraries raise arbitrary exceptions
                 # A later exporter fails for the same reason in its own terms. Our own checks add something.
                 if not causes or isinstance(error, UnsuitableError):
@@ -66,10 +71,14 @@ def store_member(
                 _remove(set(folder.iterdir()) - existing)
     except UnsuitableError as error:
         causes.append(str(error))
-    stored = _write_python_member(task)
+    stored = _add_precision(_write_python_member(task), task.model, is_eager=True)
     manner = "eagerly in torch, on CPUs or GPUs" if _is_torch_code(task.model) else "as plain Python on a CPU"
     cause = "; ".join(list(dict.fromkeys(causes))[:_MAX_CAUSES]) or "it is a Python callable"
     return replace(stored, warnings=[f"runs {manner}, and is not accelerated: {cause}", *stored.warnings])
+
+
+def _add_precision(stored: StoredMember, model: Model, *, is_eager: bool) -> StoredMember:
+    return replace(stored, settings={**stored.settings, "precision": choose_precision(model, is_eager=is_eager)})
 
 
 def _is_torch_code(model: Model) -> bool:
@@ -162,6 +171,9 @@ def _write_python_member(task: Task) -> StoredMember:
         inputs={spec.name: (spec.datatype.value, list(spec.shape)) for spec in task.inputs},
         outputs={spec.name: (spec.datatype.value, list(spec.shape)) for spec in task.outputs},
     )
+    if is_torch:
+        has_autocast = not choose_precision(task.model, is_eager=True).full
+        source += _TORCH_SOURCE.format(tf32_flags=read_tf32_flags(), has_autocast=has_autocast)
     path = task.make_path(".zip")
     write_archive(path, pickled.header, task.layout, pickled.content, **{ENTRY_FILE: source})
     fields = {

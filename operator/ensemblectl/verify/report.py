@@ -58,6 +58,8 @@ class VerificationReport:
     """The outputs that `--expected` lacks."""
     derived_outputs: Sequence[str] = ()
     """The outputs that follow from others, such as labels."""
+    devices: Sequence[str] = ()
+    """The devices that have computed `saved`."""
 
     @property
     def is_mismatch(self) -> bool:
@@ -124,7 +126,7 @@ class VerificationReport:
         return document
 
     def _dump_saved(self) -> dict[str, Any]:
-        document = {}
+        document: dict[str, Any] = {"devices": list(self.devices)} if self.devices else {}
         if self.saved or self.steps:
             document["saved"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.saved]
         if self.steps:

@@ -16,6 +16,7 @@ from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.samples import Samples, read_samples
+from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
 from ensemble_runtime.config.transforms.spec import find_results_key
@@ -56,6 +57,7 @@ class ServedResults:
     saved: SavedResults
     pairs: Sequence[PairedValues]
     tolerance: Tolerance
+    devices: Sequence[str] = ()
 
     def compare(self) -> list[Comparison]:
         """Compare each result, without knowing why it differs."""
@@ -141,12 +143,14 @@ def request_saved(server: OfflineServer, saved: SavedResults, tolerance: float |
             responses.append(predict(server.model, inputs, rows_per_request=server.request_rows, parameters={}).outputs)
             bar.update(task, advance=1)
     allowed = find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance)
-    return ServedResults(saved, pair_results(requests, responses, server.model.json_outputs), allowed)
+    devices = {f"GPU {device.type}" if device.kind is DeviceKind.GPU else "CPU" for device in server.plan.devices}
+    return ServedResults(saved, pair_results(requests, responses, server.model.json_outputs), allowed, sorted(devices))
 
 
 def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served: ServedResults) -> VerificationReport:
     """Return a report with the outcome of the stored requests. It may start a server, so close the first one."""
     saved = served.saved
+    report = replace(report, devices=served.devices)
     comparisons = served.compare()
     has_differences = any(comparison.mismatched_rows for comparison in comparisons)
     if not has_differences or saved.file is None:

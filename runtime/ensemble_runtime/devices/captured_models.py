@@ -15,8 +15,19 @@ def load_script_module(content: bytes, device: str = "cpu", *, widens_halves: bo
     import torch
 
     module = torch.jit.load(io.BytesIO(content), map_location=device)
+    for part in module.modules():
+        for name in part._c._method_names():
+            _replace_gpu_constants(part._c._get_method(name).graph, device)
     has_halves = any(weight.dtype in (torch.float16, torch.bfloat16) for weight in module.parameters())
     return module.float() if widens_halves and has_halves else module
+
+
+def _replace_gpu_constants(graph: Any, device: str) -> None:
+    """A trace records the device of each tensor that the module creates, which `map_location` leaves as it is."""
+    for node in graph.findAllNodes("prim::Constant"):
+        is_device = node.output().type().kind() == "DeviceObjType"
+        if is_device and node.s("value") != "cpu":
+            node.s_("value", device)
 
 
 def load_onnx_session(content: bytes) -> Any:

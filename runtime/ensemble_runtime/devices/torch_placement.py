@@ -8,14 +8,14 @@ repeated with its tensors in one place. Neither changes a value, except by round
 from __future__ import annotations
 
 import re
-import threading
 import warnings
 from collections.abc import Callable, Iterator
-from typing import IO, Any, Self
+from typing import IO, Any
 
 import torch
-from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack, has_torch_function
 from torch.utils._pytree import tree_leaves, tree_map_only
+
+from ensemble_runtime.devices.torch_patches import PatchingMode
 
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 GPU_TYPES = ("cuda", "mps", "xpu")
@@ -29,32 +29,22 @@ _CONTAINER_DEPTH = 3
 Operator = Callable[..., Any]
 
 
-class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
+class PlacementMode(PatchingMode):
     """Applies a `Placement` to each operator that this thread calls."""
 
     def __init__(self, device: str, *, widens_halves: bool) -> None:
-        super().__init__()
-        self._device = torch.device(device)
+        super().__init__(device)
         self.widens_halves = widens_halves
         self.seen_gpu: Any = None
         """The GPU that the code has named, if any."""
         self.has_seen_halves = False
-
-    def __enter__(self) -> Self:
-        _FAST_PATHS.acquire()
-        super().__enter__()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        super().__exit__(*exception)
-        _FAST_PATHS.release()
 
     def __torch_function__(self, operator: Operator, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(operator, "__name__", "")
         kwargs = {key: self._replace(value, is_device=key == "device") for key, value in (kwargs or {}).items()}
         if name in ("to", "type"):
             args = [self._replace(value, is_device=name == "to") for value in args]
-        elif name in _HOST_ARGUMENTS and self._device.type != "cpu":
+        elif name in _HOST_ARGUMENTS and self.device.type != "cpu":
             args = list(args)
             args[_HOST_ARGUMENTS[name]] = args[_HOST_ARGUMENTS[name]].cpu()
 
@@ -74,7 +64,7 @@ class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
         """Return what an argument stands for."""
         if is_device and _is_gpu(value):
             self.seen_gpu = value
-            return self._device
+            return self.device
         if self.widens_halves and isinstance(value, torch.dtype) and value in HALF_DTYPES:
             self.has_seen_halves = True
             return torch.float32
@@ -105,7 +95,7 @@ class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
         elif isinstance(error, NotImplementedError):  # such as a quantized layer, which has no kernel for a GPU
             device = torch.device("cpu")
         else:
-            device = self._device
+            device = self.device
 
         moved = {id(tensor): self.place(tensor, device) for tensor in tensors}
         moved |= {id(tensor): tensor for tensor in written}
@@ -122,37 +112,6 @@ class PlacementMode(TorchFunctionMode):  # type: ignore[misc]
 def _is_gpu(device: object) -> bool:
     is_index = type(device) is int
     return is_index or (isinstance(device, str | torch.device) and _GPU_NAME.fullmatch(str(device)) is not None)
-
-
-class _FastPaths:
-    """Hides `PlacementMode` from torch's attention layers, while any thread uses it.
-
-    They leave their fused kernels under every mode, and `TransformerEncoder` then returns other values for padding.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._users = 0
-
-    def acquire(self) -> None:
-        with self._lock:
-            self._users += 1
-            torch.overrides.has_torch_function = _has_other_override
-
-    def release(self) -> None:
-        with self._lock:
-            self._users -= 1
-            if not self._users:  # TorchScript can compile only the original
-                torch.overrides.has_torch_function = has_torch_function
-
-
-def _has_other_override(values: Any) -> bool:
-    has_other_mode = any(not isinstance(mode, PlacementMode) for mode in _get_current_function_mode_stack())
-    has_subclass = any(type(value) not in (torch.Tensor, torch.nn.Parameter, type(None)) for value in values)
-    return (has_other_mode or has_subclass) and has_torch_function(values)
-
-
-_FAST_PATHS = _FastPaths()
 
 
 def load_storage(file: IO[bytes], device: str, *, widens_halves: bool) -> Any:

@@ -18,7 +18,7 @@ from support.saving import read_spec
 pytestmark = pytest.mark.timeout(900)  # the stub computes each operator twice, in Python
 
 NOTEBOOKS = Path(__file__).with_name("notebooks")
-EAGER = ["sorting", "from-cpu", "callable"]
+EAGER = ["sorting", "from-cpu", "callable", "wrappers", "autocast"]
 
 
 @pytest.fixture(scope="module")
@@ -35,6 +35,11 @@ def folder(tmp_path_factory, gpu_variables):
 
 def read_outcome(folder):
     return json.loads((folder / "outcome.json").read_text())
+
+
+def read_precisions(saved):
+    members = read_spec(saved / "ensemble.yaml")["members"]
+    return {member["name"]: member["precision"] for member in members if "precision" in member}
 
 
 def assert_serves_like_the_notebook(folder, on_gpu=()):
@@ -57,10 +62,12 @@ def test_gpu_idioms_are_saved_and_computed_on_either_device(folder, gpu_variable
     outcome = read_outcome(folder)
     assert outcome["formats"] == {"recurrent": "ONNX", "half": "ONNX"} | dict.fromkeys(EAGER, "Python")
     assert not [member for member in read_spec(folder / "saved/ensemble.yaml")["members"] if "deviceKinds" in member]
-    assert [text for text in outcome["warnings"] if text.startswith("sorting") and "gpu.py:38 reads" in text]
+    assert [text for text in outcome["warnings"] if text.startswith("sorting") and "gpu.py:39 reads" in text]
     assert [text for text in outcome["warnings"] if text.startswith("the functions use a GPU")]
     assert not [text for text in outcome["warnings"] if "because" in text]  # each was compared on its own device
     assert "member 'branching': on the CPU" in outcome["rejection"]
+    assert read_precisions(folder / "saved") == {"autocast": "BF16"}
+    assert read_precisions(folder / "strict") == {"half": "FP32Strict"}
 
     run_notebook(NOTEBOOKS / "gpu_cell.py", folder, variables=gpu_variables)
 
@@ -75,6 +82,12 @@ def test_eager_members_serve_on_a_gpu(folder, gpu_variables, monkeypatch, new_in
     for name, value in gpu_variables.items():
         monkeypatch.setenv(name, value)
     assert_serves_like_the_notebook(folder, on_gpu=EAGER)
+
+
+@pytest.mark.slow
+def test_pipeline_runs_in_a_function_and_cuda_code_is_planned_on_gpus(tmp_path, gpu_variables):
+    run_notebook(NOTEBOOKS / "gpu_only.py", tmp_path, variables=gpu_variables)
+    assert read_spec(tmp_path / "saved/ensemble.yaml")["members"][0]["deviceKinds"] == ["GPU"]
 
 
 @pytest.mark.slow

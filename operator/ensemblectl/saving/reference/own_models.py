@@ -88,13 +88,17 @@ def _run_callable(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes
     except SaveError as error:
         notes.append(f"it is checked only on the CPU, because on its own device, {error}")
         return None
-    tolerance = (COMPILED_HALF if model.mode.has_seen_halves else TF32).relative
+    tolerance = (COMPILED_HALF if model.mode.has_seen_halves or _uses_autocast(model) else TF32).relative
     if _has_mismatch(outputs, [run.outputs[model.name] for run in runs], tolerance):
         raise SaveError(
             f"member '{model.name}': on the CPU in float32, its output differs by more than {tolerance:.1%}; "
             "remove its branches on the device, or rule out rounding with `.float().cpu()`"
         )
     return outputs
+
+
+def _uses_autocast(model: Model) -> bool:
+    return model.mode is not None and model.mode.autocast_precision is not None
 
 
 def _predict(plain: PlainEnsemble, model: Model, live: Callable[..., object], run: Run) -> Flat:
@@ -135,17 +139,18 @@ def _check_mode(plain: PlainEnsemble, model: Model, live: LiveModule, run: Run, 
 
 
 def _check_copy(model: Model, live: LiveModule, copied: Sequence[Flat], own: Sequence[Flat]) -> None:
-    if not _has_mismatch(own, copied, live.tolerance):
+    tolerance = COMPILED_HALF.relative if _uses_autocast(model) else live.tolerance
+    if not _has_mismatch(own, copied, tolerance):
         return
     cause = "a hook may refer to the original, or it may be random or keep state between calls"
     remedy = "let `forward` compute its output from its arguments alone"
     if live.is_training:
         remedy = f"call `eval()` on it, and {remedy}"
-    if is_reduced_precision(live.tolerance):
+    if is_reduced_precision(tolerance):
         remedy += ", or rule out rounding with `.float().cpu()`"
     raise SaveError(
         f"member '{model.name}': its copy for serving differs from your module ({live.setting}) by more than "
-        f"{live.tolerance:.1%}; {cause}; {remedy}"
+        f"{tolerance:.1%}; {cause}; {remedy}"
     )
 
 

@@ -88,7 +88,9 @@ def _list_unverified(generated: EnsembleSpec, merged: EnsembleSpec) -> list[str]
             "your settings change the members, tensors or rule, so the stored results do not apply to all steps; "
             "run `ensemblectl verify`"
         )
-    reduced = [member.name for member in merged.members if not member.precision.full]
+    checked = {member.name: member.precision for member in generated.members}
+    changed = [member for member in merged.members if member.precision is not checked.get(member.name)]
+    reduced = [member.name for member in changed if not member.precision.full]
     if reduced:
         warnings.append(f"{format_names(reduced)}: `save` does not check your `precision`; run `ensemblectl verify`")
     return warnings

@@ -1,5 +1,6 @@
 """Saves the idioms of a GPU notebook as one ensemble, and stores the notebook's own results for other records."""
 
+import functools
 import json
 from pathlib import Path
 
@@ -59,7 +60,8 @@ def call_captured(rows):
 
 
 def prepare(record):
-    return torch.tensor(record["x"])[None].to(next(half.parameters()).device) - offset
+    rows = torch.tensor(record["x"])[None].to(next(half.parameters()).device)
+    return rows - offset + call_wrappers(rows).mean() / 8
 
 
 def combine(outputs, _):
@@ -73,7 +75,47 @@ def predict(record):
     return {name: values.tolist() for name, values in combine(outputs, record).items()}
 
 
+class Shifted(nn.Linear):
+    def forward(self, rows):
+        return super().forward(rows) + torch.ones(3, device=rows.device)
+
+
+class Cached(nn.Linear):
+    positions = None
+
+    def forward(self, rows):
+        if self.positions is None:
+            self.positions = torch.arange(3, device=rows.device)
+        return super().forward(rows) + self.positions + make_ones(3)
+
+
+@functools.cache
+def make_ones(count):
+    return torch.ones(count).cuda()
+
+
+parallel = nn.DataParallel(Cached(4, 3).cuda())
+traced = torch.jit.trace(Shifted(4, 3).cuda(), offset[None])
+
+
+@torch.no_grad()
+def call_wrappers(rows):
+    with torch.cuda.device(device):  # as a pipeline of transformers does
+        total = parallel(rows.cpu()) + traced(rows.cuda())
+    torch.cuda.synchronize()
+    return total
+
+
+@torch.no_grad()
+def call_with_autocast(rows):
+    with torch.autocast("cuda", torch.bfloat16):
+        scores = rows.cuda() @ parallel.module.weight.T / 8
+    return (scores.float() @ torch.eye(3).cuda()).cpu().numpy()  # NumPy has no BF16
+
+
 models = {
+    "wrappers": call_wrappers,
+    "autocast": call_with_autocast,
     "recurrent": Recurrent().to(device).eval(),
     "half": half,
     "sorting": Sorting().to(device).eval(),
@@ -84,6 +126,12 @@ records = [{"x": row} for row in torch.randn(6, 4).numpy()]
 members = {name: (model, prepare) for name, model in models.items()}
 report = ensemblectl.save("saved", members, combine, data=records[:3], verify=False)
 assert all(tensor.is_cuda for tensor in captured.state_dict().values())
+assert parallel.module.positions is None
+
+torch.backends.cuda.matmul.allow_tf32 = True
+ensemblectl.save("tf32", {"wrappers": members["wrappers"]}, data=records[:2], verify=False)
+torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = False
+ensemblectl.save("strict", {"half": members["half"]}, data=records[:2], verify=False)
 
 rejection = None
 try:

@@ -24,9 +24,11 @@ def count_allocations():
     return torch.cuda.memory_stats().get("allocation.all.allocated", 0)
 
 
-def predict(name, device, precision):
+def predict(name, device, precision, folder="saved"):
     before = count_allocations()
-    member = instantiate_class(Path(f"saved/members/{name}.zip"), "SavedTorchMember", partial(load, device, precision))
+    member = instantiate_class(
+        Path(f"{folder}/members/{name}.zip"), "SavedTorchMember", partial(load, device, precision)
+    )
     has_weights_on_gpu = count_allocations() > before
     (output,) = member.predict(dict.fromkeys(member.inputs, ROWS)).values()
     has_used_gpu = count_allocations() > before
@@ -39,9 +41,17 @@ with apply_placement():
     assert prepare({"x": ROWS[0]}).is_cpu
 assert count_allocations() == 0
 
-for name in ("sorting", "from-cpu", "callable"):
+
+def assert_rounds(name, precision, folder="saved"):
+    difference = abs(predict(name, "cuda:0", precision, folder) - predict(name, "cpu", precision, folder)).max()
+    assert 1e-6 < difference < 1e-2, (name, precision, difference)
+
+
+for name in ("sorting", "from-cpu", "callable", "wrappers"):
     expected = predict(name, "cpu", "FP32")
-    np.testing.assert_allclose(predict(name, "cuda:0", "FP32Strict"), expected, atol=1e-6, err_msg=name)
-    for precision in ("FP32", "FP16"):  # only the GPU rounds
-        difference = abs(predict(name, "cuda:0", precision) - expected).max()
-        assert 1e-6 < difference < 1e-2, (name, precision, difference)
+    for precision in ("FP32Strict", "FP32"):  # by default, torch has no TF32 in matrix products
+        np.testing.assert_allclose(predict(name, "cuda:0", precision), expected, atol=1e-6, err_msg=name)
+    assert_rounds(name, "FP16")
+assert_rounds("wrappers", "FP32", "tf32")
+np.testing.assert_allclose(predict("wrappers", "cuda:0", "FP32Strict", "tf32"), expected, atol=1e-6)
+assert_rounds("autocast", "BF16")

@@ -1,0 +1,121 @@
+"""Replaces the parts of torch that use a GPU without calling an operator, which no `TorchFunctionMode` sees.
+
+The replacements exist only while some thread is in a `PatchingMode`, and behave as the originals in all other threads.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any, Self
+
+import torch
+from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack, has_torch_function
+from torch.utils._pytree import tree_map_only
+
+_FORWARD_IN_PARALLEL = torch.nn.DataParallel.forward
+_SELECT_GPU = torch.cuda.device.__init__
+_SYNCHRONIZE = torch.cuda.synchronize
+_CALL_SCRIPT = vars(torch.ScriptMethod)["__call__"]
+_NO_GPU = -1
+
+
+class PatchingMode(TorchFunctionMode):  # type: ignore[misc]
+    """A mode in which DataParallel and `torch.cuda` use one device, which may be the CPU."""
+
+    def __init__(self, device: str) -> None:
+        super().__init__()
+        self.device = torch.device(device)
+
+    def __enter__(self) -> Self:
+        _PATCHES.acquire()
+        super().__enter__()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        super().__exit__(*exception)
+        _PATCHES.release()
+
+    def call_script(self, method: Any, args: Any, kwargs: Any) -> Any:
+        """Call a method of a TorchScript module. The mode is off meanwhile."""
+        return _CALL_SCRIPT(method, *args, **kwargs)
+
+
+def _find_mode() -> PatchingMode | None:
+    modes = reversed(_get_current_function_mode_stack())
+    return next((mode for mode in modes if isinstance(mode, PatchingMode)), None)
+
+
+def _has_other_override(values: Any) -> bool:
+    """Attention layers leave their fused kernels under every mode, and then return other values for padding."""
+    has_other_mode = any(not isinstance(mode, PatchingMode) for mode in _get_current_function_mode_stack())
+    has_subclass = any(type(value) not in (torch.Tensor, torch.nn.Parameter, type(None)) for value in values)
+    return (has_other_mode or has_subclass) and has_torch_function(values)
+
+
+def _forward_on_one_device(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if _find_mode() is None:
+        return _FORWARD_IN_PARALLEL(wrapper, *args, **kwargs)
+    # The wrapper moves its arguments. The mode does that only for an operator that fails, and not within TorchScript.
+    if wrapper.device_ids:
+        args, kwargs = tree_map_only(torch.Tensor, torch.Tensor.cuda, (args, kwargs))
+    return wrapper.module(*args, **kwargs)
+
+
+def _select_gpu(context: Any, device: Any) -> None:
+    mode = _find_mode()
+    if mode is not None:
+        device = mode.device if mode.device.type == "cuda" else _NO_GPU
+    _SELECT_GPU(context, device)
+
+
+def _synchronize(device: Any = None) -> None:
+    mode = _find_mode()
+    if mode is None or mode.device.type == "cuda":
+        _SYNCHRONIZE(device)
+
+
+def _call_script(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+    mode = _find_mode()
+    if mode is None:
+        return _CALL_SCRIPT(method, *args, **kwargs)
+    with torch._C.DisableTorchFunction():
+        return mode.call_script(method, args, kwargs)
+
+
+class _Patches:
+    """Counts the users of the replacements. They cannot stay, because TorchScript compiles only the originals."""
+
+    def __init__(self, replacements: dict[tuple[Any, str], Callable[..., Any]]) -> None:
+        self._replacements = replacements
+        self._originals = {(owner, name): vars(owner)[name] for owner, name in replacements}
+        self._lock = threading.Lock()
+        self._users = 0
+
+    def acquire(self) -> None:
+        with self._lock:
+            if not self._users:
+                _set_attributes(self._replacements)
+            self._users += 1
+
+    def release(self) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                _set_attributes(self._originals)
+
+
+def _set_attributes(functions: dict[tuple[Any, str], Callable[..., Any]]) -> None:
+    for (owner, name), function in functions.items():
+        setattr(owner, name, function)
+
+
+_PATCHES = _Patches(
+    {
+        (torch.overrides, "has_torch_function"): _has_other_override,
+        (torch.nn.DataParallel, "forward"): _forward_on_one_device,
+        (torch.cuda.device, "__init__"): _select_gpu,
+        (torch.cuda, "synchronize"): _synchronize,
+        (torch.ScriptMethod, "__call__"): _call_script,
+    }
+)
