@@ -26,7 +26,8 @@ from ensemblectl.local.profile_store import ProfileStore, get_default_root
 
 A, B = "a" * 64, "b" * 64
 MIB = 2**20
-RELEASES = sorted(path for path in Path(__file__).parent.iterdir() if path.is_dir() and (path / "hashes.json").exists())
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/edition.json"))
+RELEASE_7_MANIFESTS = list(json.loads((Path(__file__).parent / "91e13555" / "hashes.json").read_text()))
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -166,6 +167,7 @@ def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
         ("f7ceee30", "saved/records/ensemble.yaml"),
         ("f7ceee30", "saved/rule/ensemble.yaml"),
         ("f7ceee30", "saved/python-member/ensemble.yaml"),
+        *(("91e13555", manifest) for manifest in RELEASE_7_MANIFESTS),
     ],
 )
 def test_upgrade_changes_no_hash_of_a_generated_manifest(commit: str, manifest: str) -> None:

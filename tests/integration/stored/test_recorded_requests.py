@@ -1,0 +1,84 @@
+"""The folders that `save` wrote in release 0.7.0 give the responses that its server gave.
+
+There is a folder for each mode of `save`. `train.py` and `record.py` beside them show how they were written.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import urllib3
+
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.verify.saved import read_saved_results
+from support.fixed_profiles import pin_plan
+from support.main_job import Workspace
+
+SAVED = Path(__file__).parents[2] / "unit" / "stored" / "91e13555" / "saved"
+FOLDERS = ("postprocess", "json", "unbatched", "tensors", "fallbacks", "single-rows", "no-functions", "eager")
+
+pytestmark = [
+    pytest.mark.parametrize("name", FOLDERS),
+    pytest.mark.skipif(
+        sys.version_info[:2] != (3, 11) and os.environ.get("CI") != "true",
+        reason="pickled functions load only on the version of Python that saved them",
+    ),
+]
+
+
+@pytest.fixture
+def workspace(name: str, tmp_path: Path) -> Workspace:
+    folder = shutil.copytree(SAVED / name, tmp_path / name)
+    pin_plan(folder / "ensemble.yaml", batch_size=8)
+    return Workspace(Path(sys.executable).with_name("ensemblectl"), folder)
+
+
+def allow_rounding(value: Any) -> Any:
+    """Return a JSON value whose floats equal those of another CPU, also within the JSON texts of a tensor."""
+    if isinstance(value, dict):
+        return {key: allow_rounding(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return list(map(allow_rounding, value))
+    if isinstance(value, str) and value.startswith(("[", "{")):
+        return JsonText(json.loads(value))
+    return pytest.approx(value, rel=1e-5) if isinstance(value, float) else value
+
+
+class JsonText:
+    def __init__(self, value: Any) -> None:
+        self._value = allow_rounding(value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, str) and json.loads(other) == self._value
+
+
+def test_recorded_requests_get_the_recorded_responses(workspace: Workspace) -> None:
+    exchanges = json.loads((workspace.folder / "exchanges.json").read_text())
+
+    with workspace.serve("pinned.yaml") as url:
+        for exchange in exchanges:
+            headers = {"Content-Type": exchange["contentType"]}
+            response = urllib3.request(
+                "POST", url + exchange["path"], body=exchange["body"], headers=headers, timeout=60
+            )
+            assert response.json() == allow_rounding(exchange["response"]), exchange["body"]
+
+
+def test_stored_results_still_apply(name: str) -> None:
+    """A server ignores results whose digest has changed, so the folder would serve unverified."""
+    results = read_saved_results(read_manifest(SAVED / name / "ensemble.yaml").ensemble.spec)
+    assert results is not None and results.is_current
+
+
+@pytest.mark.slow
+def test_verify_passes(workspace: Workspace) -> None:
+    comparisons = json.loads(workspace.run("verify", "pinned.yaml", "-o", "json").stdout)["saved"]
+
+    assert comparisons
+    assert not any(comparison["isMismatch"] for comparison in comparisons)
