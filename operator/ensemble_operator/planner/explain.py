@@ -188,11 +188,24 @@ def _describe_placement(instance: Instance, matrix: Matrix, rate: float, device:
         if fit_batch_sizes(instance, moved, other, np.ones(matrix.shape[1])):
             alternatives.append((solve_steady_state(instance, moved).rate, instance.devices[other].name))
     if not alternatives:
-        return "no other device has enough free memory"
+        return _describe_only_placement(instance, matrix, device, member)
     best_rate, best_device = max(alternatives)
     if best_rate >= rate * (1 - _MIN_RATE_LOSS):
         return f"the rate is the same on '{best_device}'"
     return f"on the next best device, '{best_device}', the rate falls by {1 - best_rate / rate:.1%}"
+
+
+def _describe_only_placement(instance: Instance, matrix: Matrix, device: int, member: int) -> str:
+    """Describe why no alternative to a member's device was found, or return an empty string if one may exist."""
+    others = [other for other in range(len(instance.devices)) if other != device]
+    if not others:
+        return "the plan has only this device"
+    profiled_types = instance.members[member].profiles
+    usable = [other for other in others if instance.devices[other].type in profiled_types]
+    if not usable:
+        return "the plan has no other device that the member may use and has a profile for"
+    were_all_tried = len(instance.list_distinct_devices(matrix)) <= _MAX_ALTERNATIVES
+    return "no other device has enough free memory" if were_all_tried else ""
 
 
 forward_released_names(__name__)

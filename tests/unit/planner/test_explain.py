@@ -7,9 +7,12 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
-from ensemble_operator.planner import Plan, Problem, curve, one_more, what_if
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.planner import Plan, PlanMember, Problem, curve, one_more, what_if
 from ensemble_operator.planner.explain import Explanation, explain_plan
 from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.profiles.profile import Point, Profile
+from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.reports.plan import choose_heat_color, render_plan_html, render_plan_terminal
 
@@ -31,6 +34,20 @@ def test_explanation_covers_every_cell_and_device(plan: Plan, explanation: Expla
     assert all(0 <= d.memory_mib <= d.of_mib for d in explanation.devices)
     for member in plan.problem.members:
         assert sum(c.rate for c in explanation.cells if c.member == member.name) == pytest.approx(plan.rate, rel=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("others", "reason"),
+    [([], "only this device"), ([("cpu-2", 2**30)], "has a profile"), ([("cpu-1", 2**20)], "enough free memory")],
+)
+def test_placement_without_an_alternative_gets_its_real_reason(others: list[tuple[str, int]], reason: str) -> None:
+    sizes = [("cpu-1", 2**30), *others]
+    devices = tuple(Device(f"cpu{index}", "node", DeviceKind.CPU, *size) for index, size in enumerate(sizes))
+    member = PlanMember("a", {"cpu-1": Profile("a" * 64, "cpu-1", "FP32", (Point(1, 0.01, 28 * 2**20),))})
+
+    (cell,) = explain_plan(make_plan(Problem(devices, (member,)))).cells
+
+    assert reason in cell.reason
 
 
 def test_shadow_prices_sum_to_one(explanation: Explanation) -> None:
