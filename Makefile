@@ -134,13 +134,15 @@ test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxrunt
 announce:
 	@$(PYTHON) tests/support/testbed/enclosure.py --announce
 
+cluster-check cluster-demo cluster-shell: export ENSEMBLES_CLUSTER_DEMO := true
+
 cluster-check:
 	@$(PYTHON) tests/support/testbed/enclosure.py --check
 
-cluster-demo: cluster-check $(DEV_READY) ## Start a local cluster, install the chart, and deploy the digits example (needs root)
+cluster-demo: cluster-check $(DEMO_READY) ## Start a local cluster, install the chart, and deploy the digits example (needs root)
 	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py demo
 
-cluster-shell: cluster-check $(DEV_READY) ## Run cluster-demo, and then open a shell with kubectl and helm
+cluster-shell: cluster-check $(DEMO_READY) ## Run cluster-demo, and then open a shell with kubectl and helm
 	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py shell
 
 lint: $(DEV_READY) ## Check style, formatting and import layers

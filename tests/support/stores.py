@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
 import urllib3
 
 from support.sources import docker_config
@@ -45,6 +44,8 @@ class RunningStore:
 def find_program(name: str) -> str:
     program = shutil.which(name)
     if program is None and os.environ.get("CI") != "true":
+        import pytest  # the environment of `make cluster-demo` does not have it
+
         pytest.skip(f"install the Debian package {name}")
     assert program, f"{name} is not installed"
     return program

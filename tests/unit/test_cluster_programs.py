@@ -4,7 +4,8 @@ import os
 import subprocess
 import sys
 
-from support.testbed import binaries, enclosure
+from support.testbed import binaries, enclosure, packages
+from support.testbed.quick_start import HEALTHY_CONDITIONS, list_problems
 
 
 def test_all_programs_of_the_fixtures_are_built_before_there_is_no_network() -> None:
@@ -56,3 +57,23 @@ def test_announce_reports_pending_builds_and_duration(monkeypatch, tmp_path, cap
     monkeypatch.setattr(binaries, "unbuilt", lambda _: "")
     assert enclosure.main(["--announce"]) == 0
     assert not capsys.readouterr().out, "with everything there, nothing is to be said"
+
+
+def test_demo_compiles_no_program_where_packages_exist(monkeypatch) -> None:
+    monkeypatch.delenv("ENSEMBLES_BUILD_ALL", raising=False)
+    monkeypatch.setattr(packages.shutil, "which", lambda name: f"/usr/bin/{name}")
+    monkeypatch.setattr(packages.platform, "machine", lambda: "x86_64")
+    assert packages.package("containerd") is None, "the tests need a newer one"
+
+    monkeypatch.setattr(packages, "IS_DEMO", True)
+
+    assert all(map(packages.package, binaries.DEMO))
+
+
+def test_demo_rejects_an_ensemble_with_a_problem() -> None:
+    healthy = [{"type": name, "status": status} for name, status in HEALTHY_CONDITIONS.items()]
+
+    assert not list_problems({"conditions": healthy})
+    assert list_problems({"conditions": healthy, "reason": "ProfilingFailed"})
+    assert list_problems({"conditions": [condition | {"status": "True"} for condition in healthy]})
+    assert list_problems({})

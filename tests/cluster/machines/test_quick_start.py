@@ -15,7 +15,7 @@ from support.testbed import images
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
 from support.testbed.operating import A100, Space
-from support.testbed.quick_start import ENSEMBLE, KUBERNETES, MEMBERS, QuickStart
+from support.testbed.quick_start import ENSEMBLE, KUBERNETES, MEMBERS, QuickStart, list_problems
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 
@@ -49,6 +49,7 @@ def test_tutorial_serves_digits_and_rolls_out_a_change(quick_start: QuickStart) 
         if step.output is not None:
             keep = r"^Plan[\s\S]*?^bottleneck.*|^What to do[\s\S]*" if "explain" in step.text else None
             step.show(printed[step.text], replace={quick_start.namespace: "default"}, keep=keep)
+    assert not list_problems(quick_start.read_status())
     assert "mlp" in printed["kubectl ensemble explain digits"]
     held_out = quick_start.held_out()
     answers = quick_start.ask(held_out)

@@ -59,6 +59,8 @@ OWN = {
 }
 ALL = (*CONTROL_PLANE, *KUBERNETES[4:], *INSTALLABLE, "traefik", *OWN)
 """All but KEDA, which only a slow test needs. `support.downloads` provides it."""
+DEMO = ("etcd", *KUBERNETES, *CONTAINERD, "coredns", "helm")
+"""The programs that `make cluster-demo` runs."""
 FIXTURES = {
     "control_plane": CONTROL_PLANE,
     "kwok": (*CONTROL_PLANE, "kwok"),
@@ -180,6 +182,8 @@ def _build(name: str, target: Path, say: Callable[[str], None], left: list[str])
 
 
 def _go(name: str, target: Path) -> None:
+    if shutil.which("go") is None:
+        raise BuildError(f"{name} has no usable package, and cannot be built; install Go")
     environment = os.environ | {"CGO_ENABLED": "0", "GOFLAGS": "-buildvcs=false", "GOTOOLCHAIN": "local", "GOGC": "400"}
     # Fewer collections in the compiler, no inlining and no debug information save a third of the time.
     flags = ["-trimpath", "-gcflags", "all=-l -dwarf=false"]

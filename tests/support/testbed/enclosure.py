@@ -22,10 +22,11 @@ if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from support.testbed import binaries, images
+from support.testbed.packages import IS_DEMO
 
 MARK = "ENSEMBLES_ENCLOSED"
-PROGRAMS = binaries.ALL
-"""All programs that the tests need, because nothing can be built inside."""
+PROGRAMS = binaries.DEMO if IS_DEMO else binaries.ALL
+"""All programs that the demo or the tests need, because nothing can be built inside."""
 PACKAGES = {
     "buildah": "buildah",
     "debootstrap": "debootstrap",
@@ -59,6 +60,8 @@ def lacking() -> list[str]:
     if not (CNI / "ptp").exists():
         absent.append("containernetworking-plugins")
     programs = binaries.missing(PROGRAMS)
+    if programs and IS_DEMO:
+        programs = f"install micromamba on x86-64, or {programs}"
     return ([f"apt-get install {' '.join(sorted(absent))}"] if absent else []) + ([programs] if programs else [])
 
 

@@ -83,7 +83,8 @@ class Machines:
         self.plane = ControlPlane(self._binaries, self.folder, self._options)
         try:
             self.plane.__enter__()
-            self._compile_nvml()
+            if self._gpus:
+                self._compile_nvml()
             self.models.start()
             proxy, dns = self._programs()
             self._beside += [self.models.program, proxy, dns]

@@ -17,6 +17,7 @@ from typing import Any
 from support.testbed.client import ApiError
 from support.testbed.controlplane import ControlPlane
 from support.testbed.images import PAUSE
+from support.testbed.packages import IS_DEMO
 from support.testbed.processes import Program, StartError, wait_for
 from support.testbed.silence import fall_silent, speak_again
 
@@ -66,10 +67,14 @@ class Node:
         self._write_configuration(binaries["containerd-shim-runc-v2"])
         self._holder = Program("namespace", [*self._unshare()], self.folder / "namespace.log")
         configuration = self.folder / "containerd.toml"
-        self.containerd = self._program("containerd", [binaries["containerd"], "--config", configuration])
+        # containerd 1.6 ignores `runtime_path` for a pod's sandbox, and searches for the shim.
+        search_path = f"PATH={binaries['containerd-shim-runc-v2'].parent}:{os.environ['PATH']}"
+        command = ["env", search_path, binaries["containerd"], "--config", configuration]
+        self.containerd = self._program("containerd", command)
         self.kubelet = self._program("kubelet", [binaries["kubelet"], *self._kubelet_flags()])
-        driver, flags = self._gpu_driver()
-        self.gpus = self._program(driver, [binaries[driver], *flags])
+        if place.gpus:
+            driver, flags = self._gpu_driver()
+            self.gpus = self._program(driver, [binaries[driver], *flags])
 
     def install_images(self, archives: Iterable[Path], store: Path) -> None:
         """Give a new node these images. Only the first node imports them; the others link to its files in `store`."""
@@ -149,7 +154,8 @@ class Node:
             self.start()
 
     def _end(self) -> None:
-        self.gpus.kill()
+        if self.place.gpus:
+            self.gpus.kill()
         self.kubelet.kill()
         self.containerd.kill()
         self._kill_containers()
@@ -291,7 +297,8 @@ class Node:
         wait_for(gone, f"the end of all containers of {self.name}")
 
     def _write_configuration(self, shim: Path) -> None:
-        (self.folder / "containerd.toml").write_text(_CONTAINERD.format(folder=self.folder, pause=PAUSE, shim=shim))
+        template = _DEBIAN_CONTAINERD if IS_DEMO else _CONTAINERD
+        (self.folder / "containerd.toml").write_text(template.format(folder=self.folder, pause=PAUSE, shim=shim))
         network = self.folder / "cni"
         network.mkdir()
         ipam = {
@@ -412,4 +419,25 @@ runtime_path = "{shim}"
 [plugins."io.containerd.cri.v1.runtime".cni]
 bin_dirs = ["/usr/lib/cni"]
 conf_dir = "{folder}/cni"
+"""
+
+# containerd 1 needs this format, and containerd 2 still reads it.
+_DEBIAN_CONTAINERD = """
+version = 2
+root = "{folder}/containerd/root"
+state = "{folder}/containerd/state"
+grpc.address = "{folder}/containerd.sock"
+
+[plugins."io.containerd.internal.v1.opt"]
+path = "{folder}/containerd/opt"
+
+[plugins."io.containerd.nri.v1.nri"]
+disable = true
+
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{pause}"
+restrict_oom_score_adj = true
+cni.bin_dir = "/usr/lib/cni"
+cni.conf_dir = "{folder}/cni"
+containerd.runtimes.runc.runtime_type = "io.containerd.runc.v2"
 """

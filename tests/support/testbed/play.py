@@ -22,12 +22,13 @@ from rich.text import Text
 from support.testbed import binaries, enclosure
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
-from support.testbed.quick_start import ENSEMBLE, Answers, HeldOut, QuickStart
+from support.testbed.quick_start import ENSEMBLE, Answers, HeldOut, QuickStart, list_problems
 
 SIDE, WHITE = 8, 16
 GREYS = " ░▒▓█"
 STEPS = (30, 40, 60, 60)
 """About how many seconds each step takes on two cores."""
+TOLERANCE = 1e-4
 DRAWN = 4
 """Images that are shown."""
 
@@ -37,23 +38,26 @@ def main(mode: str) -> int:
     console = Console(highlight=False)
     programs = binaries.provide(enclosure.PROGRAMS, _log_step)
     with tempfile.TemporaryDirectory() as place:
-        _log_step("start two nodes with Services and DNS", 1)
-        with Machines(programs, enclosure.archives(), Path(place) / "bed") as machines:
+        _log_step("start two CPU nodes with Services and DNS", 1)
+        with Machines(programs, enclosure.archives(), Path(place) / "bed", gpus=0) as machines:
             _log_step("helm install ensembles charts/ensembles", 2)
             cluster = Cluster.installed(machines, programs["helm"])
             quick_start = QuickStart(machines, "default")
             with quick_start.provide_registry():
                 try:
-                    _serve(quick_start, console)
+                    problems = _serve(quick_start, console)
                 except subprocess.CalledProcessError as error:
                     print(f"{error.stderr}\n{cluster.report()}")
                     raise
+                if problems:
+                    print(cluster.report(), "The demo failed:", *problems, sep="\n", file=sys.stderr)
                 if mode == "shell":
                     _shell(machines)
-    return 0
+    return 1 if problems else 0
 
 
-def _serve(quick_start: QuickStart, console: Console) -> None:
+def _serve(quick_start: QuickStart, console: Console) -> list[str]:
+    """Follow the tutorial, print the predictions, and return the problems with which the ensemble ends."""
     _log_step("train the members of the digits example, unless they exist", 3)
     quick_start.train()
     _log_step("follow docs/start/kubernetes.md", 4)
@@ -64,6 +68,10 @@ def _serve(quick_start: QuickStart, console: Console) -> None:
     difference = max(float(np.abs(answers[name] - expected[name]).max()) for name in expected)
     console.print("\nThese predictions came through the Service. Local results from ONNX Runtime and numpy", end=" ")
     console.print(f"differ by at most {difference:.0e}." if difference else "are identical.")
+    problems = list_problems(quick_start.read_status())
+    if not all(np.allclose(answers[name], expected[name], atol=TOLERANCE) for name in expected):
+        problems.append("the served predictions differ from the local ones")
+    return problems
 
 
 def _accuracies(held_out: HeldOut, answers: Answers) -> Accuracies:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import subprocess
 import sys
@@ -10,10 +11,11 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import onnxruntime
-import tritonclient.http
+import urllib3
 from numpy.typing import NDArray
 
 from support.doc_examples import KIND_TUTORIAL, tutorial_commands
@@ -28,6 +30,7 @@ MEMBERS = ("forest", "mlp", "qda")
 SECONDS = 300.0
 """The longest that one command may take."""
 IMAGES_A_REQUEST = 256
+HEALTHY_CONDITIONS = {"Profiled": "True", "Planned": "True", "Ready": "True", "UpToDate": "True", "Degraded": "False"}
 
 Answers = Mapping[str, NDArray[np.float32]]
 """Probabilities (images, 10), of the ensemble and of each of its members by name."""
@@ -98,6 +101,11 @@ class QuickStart:
                     finished = subprocess.run(shell, capture_output=True, check=True, timeout=SECONDS, **options)
                     show(line, finished.stdout)
 
+    def read_status(self) -> dict[str, Any]:
+        """Return the ensemble's status."""
+        printed = self.machines.plane.kubectl("get", "ie", ENSEMBLE, "-o", "json", namespace=self.namespace)
+        return json.loads(printed)["status"]
+
     def clear(self) -> None:
         """Delete the ensemble."""
         self.machines.plane.kubectl("delete", "--ignore-not-found", "ie", ENSEMBLE, namespace=self.namespace)
@@ -108,11 +116,10 @@ class QuickStart:
         return HeldOut(found["image"], found["digit"])
 
     def ask(self, held_out: HeldOut) -> Answers:
-        """Send a request through the Service with Triton's client."""
-        url = self.machines.service_url(self.namespace, ENSEMBLE).removeprefix("http://")
+        """Send a request through the Service."""
+        url = self.machines.service_url(self.namespace, ENSEMBLE)
         starts = range(IMAGES_A_REQUEST, len(held_out.digits), IMAGES_A_REQUEST)
-        with tritonclient.http.InferenceServerClient(url) as client:
-            parts = [_ask(client, pixels) for pixels in np.split(held_out.pixels, starts)]
+        parts = [_ask(url, pixels) for pixels in np.split(held_out.pixels, starts)]
         return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
     def compute(self, held_out: HeldOut) -> Answers:
@@ -125,12 +132,27 @@ class QuickStart:
         return {ENSEMBLE: median / median.sum(axis=1, keepdims=True), **answers}
 
 
-def _ask(client: tritonclient.http.InferenceServerClient, pixels: NDArray[np.float32]) -> Answers:
-    tensor = tritonclient.http.InferInput("image", list(pixels.shape), "FP32")
-    tensor.set_data_from_numpy(pixels)
-    result = client.infer(ENSEMBLE, [tensor], parameters={"return_members": True})
-    names = [output["name"] for output in result.get_response()["outputs"]]
-    return {name.removeprefix(f"{OUTPUT}@").replace(OUTPUT, ENSEMBLE): result.as_numpy(name) for name in names}
+def list_problems(status: Mapping[str, Any]) -> list[str]:
+    """Return what keeps an ensemble with this status from being healthy."""
+    problems = [f"REASON is {status['reason']}"] if status.get("reason") else []
+    conditions = {condition["type"]: condition for condition in status.get("conditions", ())}
+    for name, expected in HEALTHY_CONDITIONS.items():
+        condition = conditions.get(name, {"status": "Unknown"})
+        if condition["status"] != expected:
+            problems.append(f"{name} is {condition['status']}: {condition.get('message', '')}")
+    return problems
+
+
+def _ask(url: str, pixels: NDArray[np.float32]) -> Answers:
+    tensor = {"name": "image", "datatype": "FP32", "shape": pixels.shape, "data": pixels.ravel().tolist()}
+    request = {"inputs": [tensor], "parameters": {"return_members": True}}
+    response = urllib3.request("POST", f"{url}/v2/models/{ENSEMBLE}/infer", json=request, timeout=SECONDS)
+    assert response.status == 200, response.data
+    outputs = {}
+    for output in response.json()["outputs"]:
+        name = output["name"].removeprefix(f"{OUTPUT}@").replace(OUTPUT, ENSEMBLE)
+        outputs[name] = np.array(output["data"], np.float32).reshape(output["shape"])
+    return outputs
 
 
 def commands() -> list[str]:
