@@ -109,7 +109,8 @@ spec:
                 maxLength: 256
                 type: string
               layers:
-                description: A sample of a network's layers, from which the planner finds those that members share.
+                description: A sample of a network's layers, from which the planner finds those that members share. An empty
+                  list means that it has none to share. If omitted, they were not measured.
                 maxItems: 64
                 type: array
                 items:
@@ -224,6 +225,9 @@ spec:
                       maximum: 3600
                       minimum: 0
                       type: number
+                    unfusable:
+                      description: True if fusion failed at this batch size, so that it is not measured again.
+                      type: boolean
                   required:
                   - batchSize
                   - seconds

@@ -228,7 +228,8 @@ def test_failed_profiling_reports_reason_and_backs_off(space: Space, operator: O
     assert not space.pods("broken")
 
 
-def test_fusion_costs_are_measured_while_serving(space: Space, operator: Operator, kwok: Kwok) -> None:
+@pytest.mark.parametrize("layers", [[], [{"digest": "a" * 12, "time": 0.9, "weights": 0.9}]], ids=["folds", "backbone"])
+def test_fusion_costs_are_measured_while_serving(space: Space, operator: Operator, kwok: Kwok, layers: list) -> None:
     """Profiles of the first release are extended one at a time, and no pod restarts."""
     names = ("one", "two")
     for name in names:
@@ -255,7 +256,7 @@ def test_fusion_costs_are_measured_while_serving(space: Space, operator: Operato
         request = space.plane.admin.get(f"/api/v1/namespaces/{space.namespace}/configmaps/{pod['metadata']['name']}")
         asked = json.loads(request["data"]["request.json"])
         found = {"digest": asked["members"][0]["model"]["sha256"], "deviceType": "cpu-1", "precision": "FP32"}
-        found |= {"architecture": "1" * 16}
+        found |= {"architecture": "1" * 16, "layers": layers}
         kwok.finish(pod, message=pack([found | known | {"furtherSeconds": 3e-5} for known in asked["known"]]))
         wait_for(lambda gone=pod: gone["metadata"]["name"] not in str(pods("profiler")), "its end")
     operator.idle()
@@ -263,3 +264,4 @@ def test_fusion_costs_are_measured_while_serving(space: Space, operator: Operato
     assert {pod["metadata"]["uid"] for pod in pods("shard")} == serving
     profiles = space.plane.admin.items(f"{ENSEMBLES}/namespaces/{space.namespace}/modelprofiles")
     assert [p["spec"]["architecture"] for p in profiles if "architecture" in p["spec"]] == ["1" * 16] * 2
+    assert [p["spec"]["layers"] for p in profiles if "layers" in p["spec"]] == [layers] * 2

@@ -47,6 +47,7 @@ class ProfilePoint(Schema):
     further_seconds: _Seconds = Field(
         0, description="Additional time for each further member of a fused group. 0 means unknown."
     )
+    unfusable: bool | None = optional("True if fusion failed at this batch size, so that it is not measured again.")
 
 
 class Interference(Schema):
@@ -115,7 +116,8 @@ class ModelProfileSpec(Schema):
         None, description="Engines that computed the batches, separated by commas. For information only."
     )
     layers: Annotated[tuple[ProfiledLayer, ...], Field(max_length=MAX_LAYERS)] | None = optional(
-        "A sample of a network's layers, from which the planner finds those that members share."
+        "A sample of a network's layers, from which the planner finds those that members share. An empty list "
+        "means that it has none to share. If omitted, they were not measured."
     )
     transform: ProfiledTransform | None = optional(
         "Set in the profile of an ensemble's `transforms`. `model.sha256` is then a hash of their settings, and the "

@@ -195,9 +195,11 @@ class MissingProfile:
     pod: str = ""
     """Name of the profiling pod."""
     known: tuple[Point, ...] = ()
-    """Points that were measured earlier, if only the fusion costs are missing."""
+    """Points that were measured earlier, if only the fusion costs or the layers are missing."""
     known_type: str | None = None
     """The device type of the stored profile with those points."""
+    needs_layers: bool = False
+    """Whether that profile lacks its layers."""
     needs_gpu_node: bool = False
     """For transforms, whether only tainted GPU nodes can run the profiling pod."""
     is_essential: bool = False

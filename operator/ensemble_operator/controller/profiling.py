@@ -33,6 +33,7 @@ from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
 from ensemble_operator.manifests.revision import Runtime
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.manifests.shared_layers import FIRST_RELEASE_WITH_LAYERS
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_operator.planner.variants.partitioning import is_pair, pair_type
 from ensemble_operator.profiles.profile import Profile
@@ -257,11 +258,15 @@ class ProfilingManager:
             profiles = parse_profiles(message)
         except ValueError:
             profiles = ()
+        is_background = wanted is not None and wanted[1].known
         if not profiles:
-            is_background = wanted is not None and wanted[1].known
             (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
             return []
-        self.backoff.reset(pod_key)
+        has_failed = pod.ended is not None and pod.ended.exit_code != 0
+        if is_background and has_failed:  # the rest of the profile is requested again
+            self._postpone(pod_key, "the pod ended before the profile was complete", now)
+        else:
+            self.backoff.reset(pod_key)
         uri = partition = known_type = None
         rows = _annotated_rows(pod, profiles)
         if wanted is not None:
@@ -270,6 +275,7 @@ class ProfilingManager:
             uri = _get_unpinned_uri(one, missing)
             partition = missing.key[-1]
             known_type = missing.known_type
+            profiles = tuple(_complete_result(profile, pod, one, missing) for profile in profiles)
         # A pair's profile needs the partition objective, which only the requesting ensemble provides.
         kept = [
             replace(profile, partition=partition, device_type=_get_measured_type(profile, pod, known_type))
@@ -277,6 +283,21 @@ class ProfilingManager:
         ]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
+
+
+def _complete_result(profile: Profile, pod: ManagedPod, request: ProfilingRequest, missing: MissingProfile) -> Profile:
+    """Add what a pod does not report: the points that it was given, and that it found no layers."""
+    if missing.is_transform or is_pair(profile.device_type):
+        return profile
+    if missing.known:
+        were_layers_requested = missing.needs_layers
+    else:
+        member = next(member for member in request.ensemble.spec.members if member.name == missing.member)
+        is_supported = request.runtime is None or request.runtime.release >= FIRST_RELEASE_WITH_LAYERS
+        were_layers_requested = member.can_share_layers and is_supported
+    has_succeeded = pod.ended is not None and pod.ended.exit_code == 0
+    given = replace(profile, points=missing.known, has_no_layers=were_layers_requested and has_succeeded)
+    return merge_profiles(given, profile)
 
 
 def _list_moved_pods(waiting: Iterable[ProfilingRequest]) -> set[ObjectKey]:
@@ -357,6 +378,7 @@ def _build_objects(request: ProfilingRequest, missing: MissingProfile, settings:
         second=missing.second,
         digest=request.digests.get(missing.member),
         known=missing.known,
+        needs_layers=missing.needs_layers,
     )
 
 

@@ -10,7 +10,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import PlanMember
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
+from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, OutputKind, TensorSpec
 from ensemble_runtime.config.fusion import (
     can_gain_from_fusion,
@@ -67,40 +67,6 @@ def estimate_combiner_rate(
             if profile.architecture and is_fused_only_to_sum(spec.outputs, kinds[type_], profile):
                 return 1 / (len(members) * estimate_combining_seconds(spec.outputs))
     return None
-
-
-def add_missing_fusion_costs(
-    spec: EnsembleSpec,
-    digests: Mapping[str, str],
-    devices: Sequence[Device],
-    missing: Iterable[ProfileRequest],
-    measured: ProfileTable,
-) -> tuple[ProfileRequest, ...]:
-    """Extend the missing profiles with the fusion costs that small fusion candidates still lack.
-
-    Profiles of the first release have no fusion costs, and neither do those of members that had no similar member.
-
-    Args:
-        digests: The model digest of each member.
-        devices: The devices that the ensemble may use.
-        missing: The profile points that planning needs.
-        measured: Measured profiles only. Profiles that users wrote are never extended.
-    """
-    wanted = {want.key: want for want in missing}
-    types = {device.type: device.kind for device in devices}
-    for member in spec.members:
-        for type_, kind in types.items():
-            if not can_be_fused(spec, member, kind):
-                continue
-            want = ProfileRequest(digests[member.name], type_, member.precision.value, ())
-            profile = measured.get(*want.key)
-            if profile is None:
-                continue
-            if want.key in wanted or (
-                profile.architecture is None and can_gain_from_fusion(kind, profile.points[0].seconds)
-            ):
-                wanted[want.key] = replace(wanted.get(want.key, want), known=profile.points)
-    return tuple(wanted.values())
 
 
 def find_fusion_groups(

@@ -22,6 +22,7 @@ from ensemble_operator.manifests.objects import (
     make_profiling_name,
 )
 from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, Workload, build_claim_template, build_pod
+from ensemble_operator.manifests.profile_completion import FIRST_RELEASE_WITH_COMPLETION
 from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
@@ -101,6 +102,7 @@ def build_profiling_objects(
     digest: str | None = None,
     batch_sizes: Iterable[int] | None = None,
     known: Sequence[Point] = (),
+    needs_layers: bool = False,
 ) -> list[Object]:
     """Build the profiling pod, the ConfigMap with its request and, for a GPU with a UUID, a claim template.
 
@@ -111,6 +113,7 @@ def build_profiling_objects(
         digest: The model's digest. If it is None, the pod computes it.
         batch_sizes: The batch sizes to profile. The default is all that the member allows.
         known: Existing points. If given, only their fusion costs are measured.
+        needs_layers: With `known`, whether the layers are measured too.
     """
     owner = Owner.of(ensemble, uid)
     type_ = device.type if second is None else pair_type(device.type, second.type)
@@ -163,7 +166,8 @@ def build_profiling_objects(
         ]
         request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
         request |= _describe_samples(ensemble.spec, reads_samples=reads_samples)
-        request |= _describe_fusion(ensemble.spec, member, device, known)
+        request |= {"folds": True} if can_be_fused(ensemble.spec, member, device.kind) else {}
+        request |= _describe_completion(known, settings.runtime_release, needs_layers=needs_layers)
     else:
         request = {"member": dump_without_defaults(profiled), "inputs": inputs, **extent, "chart": False}
     data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
@@ -185,10 +189,13 @@ def _describe_samples(spec: EnsembleSpec, *, reads_samples: bool) -> Object:
     return {"verification": dump_without_defaults(verification)}
 
 
-def _describe_fusion(spec: EnsembleSpec, member: MemberSpec, device: Device, known: Sequence[Point]) -> Object:
-    if not can_be_fused(spec, member, device.kind):
+def _describe_completion(known: Sequence[Point], runtime_release: int, *, needs_layers: bool) -> Object:
+    if not known:
         return {}
-    return {"folds": True, "known": list(map(dump_known_point, known))} if known else {"folds": True}
+    request: Object = {"known": list(map(dump_known_point, known))}
+    if runtime_release >= FIRST_RELEASE_WITH_COMPLETION:
+        request["layers" if needs_layers else "skipLayers"] = True
+    return request
 
 
 def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:

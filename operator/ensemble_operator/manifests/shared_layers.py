@@ -12,7 +12,7 @@ from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.planner.variants.shared_layers import find_deepest_layer
 from ensemble_runtime.config import OutputKind
 
-_FIRST_RELEASE = 6
+FIRST_RELEASE_WITH_LAYERS = 6
 _MIN_SHARED_TIME = 0.1
 """A smaller fraction does not make up for holding all members on each of their devices."""
 
@@ -25,6 +25,11 @@ def list_sharing_candidates(spec: EnsembleSpec, member: MemberSpec) -> list[Memb
         return []
     others = (other for other in spec.members if other.name != member.name and _is_eligible(other))
     return [other for other in others if _get_sharing_key(spec, other) == _get_sharing_key(spec, member)]
+
+
+def has_sharing_candidates(spec: EnsembleSpec, member: MemberSpec) -> bool:
+    """Return whether the settings allow a member to share layers with any other."""
+    return bool(list_sharing_candidates(spec, member))
 
 
 def add_sharing_groups(
@@ -42,7 +47,7 @@ def add_sharing_groups(
         architectures: The groups that may be fused because of their architecture. Each stays as it is, unless sharing
             layers is faster.
     """
-    is_possible = is_enabled and runtime_release >= _FIRST_RELEASE and _allows_sharing(spec)
+    is_possible = is_enabled and runtime_release >= FIRST_RELEASE_WITH_LAYERS and _allows_sharing(spec)
     sharing = _find_sharing_groups(spec, members, architectures) if is_possible else ()
     return _keep_one_fusion_cost(members, sharing), (*_remove_sharing_members(architectures, sharing), *sharing)
 
@@ -82,7 +87,8 @@ def _keep_one_fusion_cost(members: Sequence[PlanMember], sharing: Sequence[_Grou
 
 
 def _drop_layers(member: PlanMember) -> PlanMember:
-    return replace(member, profiles={type_: replace(profile, layers=()) for type_, profile in member.profiles.items()})
+    profiles = {type_: replace(profile, layers=(), has_no_layers=False) for type_, profile in member.profiles.items()}
+    return replace(member, profiles=profiles)
 
 
 def _drop_stacking_cost(member: PlanMember) -> PlanMember:

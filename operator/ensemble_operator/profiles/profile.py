@@ -24,6 +24,8 @@ class Point:
     """The part of `memory_bytes` that cells in the same process share."""
     further_seconds: float = 0.0
     """The additional time for each further member in a fused group. It is 0 if unknown."""
+    is_unfusable: bool = False
+    """Whether `further_seconds` is 0 because fusion failed at this size, and not because it was never tried."""
 
     @property
     def device_seconds(self) -> float:
@@ -85,6 +87,8 @@ class Profile:
     """A sample of a network's layers. Models that have the same digest there can share that layer."""
     shared_time: float = 0.0
     """In the profile of a fused group: the fraction of its members' time that their shared layers save."""
+    has_no_layers: bool = False
+    """Whether `layers` is empty because the model has none to share, and not because they were never measured."""
 
     @property
     def middle(self) -> Point:

@@ -33,6 +33,8 @@ class ProfileRequest:
     partition: Partition | None = None
     known: tuple[Point, ...] = ()
     """Existing points, for which only missing fusion costs are requested."""
+    needs_layers: bool = False
+    """Whether the profile with the `known` points also lacks its layers."""
 
     @property
     def key(self) -> ProfileKey:
@@ -104,12 +106,14 @@ def merge_profiles(old: Profile, new: Profile) -> Profile:
     if new.transform is not None:  # its points belong to its item
         return new
     points = {point.batch_size: point for point in (*old.points, *new.points)}
+    layers = new.layers or old.layers
     return replace(
         old,
         points=tuple(sorted(points.values())),
         architecture=new.architecture or old.architecture,
         engine=new.engine or old.engine,
-        layers=new.layers or old.layers,
+        layers=layers,
+        has_no_layers=not layers and (new.has_no_layers or old.has_no_layers),
     )
 
 
@@ -128,6 +132,7 @@ def parse_point(record: Mapping[str, Any]) -> Point:
         float(record.get("downloadSeconds", 0)),
         int(record.get("contextBytes", 0)),
         float(record.get("furtherSeconds", 0)),
+        is_unfusable="architecture" in record and not record.get("furtherSeconds"),
     )
 
 
@@ -180,6 +185,7 @@ def dump_manifest_point(point: Point) -> dict[str, float]:
         "downloadSeconds": point.download_seconds,
         "contextMib": point.context_bytes / MIB,
         "furtherSeconds": point.further_seconds,
+        "unfusable": point.is_unfusable,
     }
     found = {"batchSize": point.batch_size, "seconds": point.seconds, "memoryMib": point.memory_bytes / MIB}
     return found | {name: value for name, value in optional.items() if value}
@@ -187,6 +193,7 @@ def dump_manifest_point(point: Point) -> dict[str, float]:
 
 def dump_profile_spec(profile: Profile, row_bytes: int | None) -> dict[str, Any]:
     """Serialize a profile as the spec of a ModelProfile."""
+    layers = [asdict(layer) for layer in profile.layers]
     spec: dict[str, Any] = {
         "model": {"sha256": profile.digest},
         "architecture": profile.architecture or None,
@@ -196,7 +203,7 @@ def dump_profile_spec(profile: Profile, row_bytes: int | None) -> dict[str, Any]
         "partition": profile.partition and profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True),
         "rowBytes": row_bytes or None,
         "transform": profile.transform and dump_transform_facts(profile.transform),
-        "layers": [asdict(layer) for layer in profile.layers] or None,
+        "layers": layers if layers or profile.has_no_layers else None,
         "points": [dump_manifest_point(point) for point in profile.points],
     }
     return {key: value for key, value in spec.items() if value is not None}
@@ -218,13 +225,14 @@ def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
                 p.download_seconds,
                 round(p.context_mib * MIB),
                 p.further_seconds,
+                bool(p.unfusable),
             )
             for p in spec.points
         )
         profile = Profile(
             digest, device_type, precision, tuple(sorted(points)), spec.partition, spec.architecture, spec.engine
         )
-        profile = replace(profile, layers=parse_layers(spec.layers or ()))
+        profile = replace(profile, layers=parse_layers(spec.layers or ()), has_no_layers=spec.layers == ())
         if spec.transform is not None:
             profile = replace(profile, transform=parse_transform_facts(spec.transform))
         factors = {(device_type, digest, other.sha256): other.factor for other in spec.interference}

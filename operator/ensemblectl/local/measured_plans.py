@@ -178,5 +178,5 @@ def _plan_path(prepared: PlanningInput) -> Path:
 def _unfused_profiles(profiles: Mapping[str, Profile]) -> Iterator[tuple[str, Profile]]:
     """Yield profiles without their fused costs, so that measuring those later keeps the cached plan valid."""
     for type_, profile in profiles.items():
-        points = tuple(replace(point, further_seconds=0.0) for point in profile.points)
-        yield type_, replace(profile, points=points, architecture=None, engine=None, layers=())
+        points = tuple(replace(point, further_seconds=0.0, is_unfusable=False) for point in profile.points)
+        yield type_, replace(profile, points=points, architecture=None, engine=None, layers=(), has_no_layers=False)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +18,16 @@ from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.simulated import build_simulated_devices
-from ensemble_operator.manifests.fusion import add_missing_fusion_costs
+from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.planning_problem import (
     build_problem,
     list_required_pair_profiles,
     list_required_profiles,
     select_usable_devices,
 )
+from ensemble_operator.manifests.profile_completion import add_missing_parts
 from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.manifests.shared_layers import has_sharing_candidates
 from ensemble_operator.manifests.transforms import find_transform_profile, format_transform_name
 from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
@@ -54,6 +56,7 @@ from ensemblectl.local.models import (
 )
 from ensemblectl.local.profile_store import ProfileStore, get_default_root, read_cpu_model
 from ensemblectl.local.profiling import Profiler
+from ensemblectl.local.shared_weights import may_share_layers
 from ensemblectl.local.training.selection import warn_about_versions
 from ensemblectl.local.transform_profiling import load_transform_profile
 from ensemblectl.manifest_file import read_manifest, read_profiles
@@ -261,22 +264,41 @@ def _profile_devices(
     cached = ProfileTable() if refresh else store.load(keys)
     missing = cached.merge(stated).missing(needed)
     cached_only = ProfileTable({key: profile for key, profile in cached.profiles.items() if not stated.get(*key)})
-    wanted = add_missing_fusion_costs(spec, digests, physical, missing, cached_only)
+    may_share = may_share_layers if quick else has_sharing_candidates
+    wanted = add_missing_parts(spec, digests, physical, missing, cached_only, may_share=may_share)
     profiler = Profiler(spec, digests, devices, store, sample)
     provisional = tuple(want for want in wanted if quick and want.partition is None and not cached_only.get(*want.key))
     estimates = quick_store.load(want.key for want in provisional)
+    estimates = _drop_unfused_tabular_estimates(spec, digests, physical, estimates)
     # A quick profile ends early, so it is complete if it has the smallest batch size of every member.
     smallest = estimates.missing(replace(want, batch_sizes=(min(want.batch_sizes),)) for want in needed)
     unestimated = [want for want in provisional if want.key in {each.key for each in smallest}]
+    quick_requests = add_missing_parts(spec, digests, physical, unestimated, estimates, may_share=may_share)
     wanted = tuple(want for want in wanted if want not in provisional)
     unknown = {want.digest for want in (*wanted, *unestimated) if want.batch_sizes}
     fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
-    measured = replace(profiler, store=quick_store).measure_all(unestimated, quick=True)
+    measured = replace(profiler, store=quick_store).measure_all(quick_requests, quick=True)
     measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
     check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
     profiles = estimates.merge(cached).merge(measured).merge(stated)
     prepared = PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
     return replace(prepared, has_synthetic_profiles=bool(unknown) and sample is None)
+
+
+def _drop_unfused_tabular_estimates(
+    spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device], estimates: ProfileTable
+) -> ProfileTable:
+    """Drop the quick profiles of tabular members that now need fusion costs, so that they are taken again.
+
+    These costs depend on whether the model is a forest. Finding that out loads it, which is most of a quick profile.
+    """
+    kept = dict(estimates.profiles)
+    for member, device in product(spec.members, devices):
+        key = (digests[member.name], device.type, member.precision.value, None)
+        lacks_costs = key in kept and kept[key].architecture is None
+        if lacks_costs and format_info(member.model.format).is_tabular and can_be_fused(spec, member, device.kind):
+            del kept[key]
+    return replace(estimates, profiles=kept)
 
 
 def advise_real_rows(prepared: PlanningInput) -> None:

@@ -71,6 +71,7 @@ class _StoredPoint(_Stored):
     download_seconds: float = 0.0
     context_bytes: int = 0
     further_seconds: float = 0.0
+    is_unfusable: bool = False
 
 
 class _StoredProfile(_Stored):
@@ -85,6 +86,7 @@ class _StoredProfile(_Stored):
     sample: str | None = None
     transform: TransformFacts | None = None
     layers: tuple[Layer, ...] = ()
+    has_no_layers: bool = False
     points: tuple[_StoredPoint, ...]
     interference: dict[Sha256, float] = Field({})
 
@@ -119,8 +121,6 @@ class ProfileStore:
     def save(self, profile: Profile, interference: Mapping[str, float] | None = None) -> None:
         """Merge a profile into the store. Its points and interference factors replace existing ones.
 
-        If it has no architecture, its fusion costs are measured the next time that it is planned with similar members.
-
         Args:
             interference: Maps another model's digest to the ratio of concurrent to sequential throughput.
         """
@@ -128,19 +128,15 @@ class ProfileStore:
         path.parent.mkdir(parents=True, exist_ok=True)
         with _lock(path.parent / ".lock"):
             before = self._read(*get_key(profile))
-            # The fusion costs of new points are unknown until they are measured, even if older points have them.
-            both = merge_profiles(_to_profile(before), profile) if before else profile
-            whole = replace(both, architecture=profile.architecture)
+            whole = merge_profiles(_to_profile(before), profile) if before else profile
             factors = {**(before.interference if before else {}), **(interference or {})}
             replace_file(path, self._stored(whole, factors, before).model_dump_json(by_alias=True))
 
     def discard(self, key: ProfileKey) -> None:
         """Remove a profile's points, so that those of a new measurement are not mixed with them."""
         if (before := self._read(*key)) is not None:
-            replace_file(
-                self._path(*key),
-                before.model_copy(update={"points": (), "sample": None}).model_dump_json(by_alias=True),
-            )
+            cleared = {"points": (), "sample": None, "architecture": None, "has_no_layers": False}
+            replace_file(self._path(*key), before.model_copy(update=cleared).model_dump_json(by_alias=True))
 
     def _stored(self, profile: Profile, factors: dict[str, float], before: _StoredProfile | None) -> _StoredProfile:
         unknown = (before.model_extra or {}) if before else {}
@@ -155,6 +151,7 @@ class ProfileStore:
             engine=profile.engine,
             transform=profile.transform,
             layers=profile.layers,
+            has_no_layers=profile.has_no_layers,
             sample=before.sample if before and before.points else self._sample,
             host=self._get_host(profile.device_type),
             points=tuple(kept.get(point) or _StoredPoint(**asdict(point)) for point in profile.points),
@@ -203,7 +200,8 @@ class ProfileStore:
 
 def _to_profile(stored: _StoredProfile) -> Profile:
     key, points = (stored.digest, stored.device_type, stored.precision), tuple(sorted(map(_to_point, stored.points)))
-    return Profile(*key, points, stored.partition, stored.architecture, stored.engine, stored.transform, stored.layers)
+    profile = Profile(*key, points, stored.partition, stored.architecture, stored.engine, stored.transform)
+    return replace(profile, layers=stored.layers, has_no_layers=stored.has_no_layers)
 
 
 def _to_point(stored: _StoredPoint) -> Point:

@@ -48,7 +48,8 @@ _Group = Sequence[ProfileRequest]
 def _parse_profile(want: ProfileRequest, record: MemberRecord) -> Profile:
     labels = record.get("architecture"), record.get("engine")
     profile = Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
-    return replace(profile, layers=parse_layers(record.get("layers", ())))
+    layers = parse_layers(record.get("layers", ()))
+    return replace(profile, layers=layers, has_no_layers="layers" in record and not layers)
 
 
 def _estimate_model_bytes(member: MemberSpec) -> int:
@@ -86,7 +87,7 @@ class Profiler:
 
         Raises:
             RuntimeCommandError: A model failed to load or run. It is not an error if a model is too large for a device,
-                cannot be partitioned, or lacks only its fused costs; the planner then omits that option.
+                cannot be partitioned, or lacks only fusion costs or layers; the planner then omits that option.
         """
         measured: list[Profile] = []
         with progress(quiet=not wanted) as bar:
@@ -209,13 +210,17 @@ class Profiler:
         spec, member = self.spec, self._find_member(want)
         device = next(device for device in self.devices if device.type == want.device_type)
         peers = [other for other in self.devices if other.cores and other.node == device.node and not quick]
+        # A full profile always gets layers, for the folds that may be added later.
+        needs_layers = want.needs_layers if want.known else not quick or may_share_layers(spec, member)
+        lacks_only_costs = bool(want.known) and not want.needs_layers
         request = {
             "members": [to_runtime_member(self._find_member(each), each.digest) for each in group],
             **dump_tensors(spec),
             "devices": [to_runtime_device(device)],
             "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
-            "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
-            "layers": quick and may_share_layers(spec, member),
+            "folds": lacks_only_costs or can_be_fused(spec, member, device.kind),
+            "layers": needs_layers,
+            "skipLayers": not needs_layers,
             "known": [dump_known_point(point) for point in want.known],
             "peers": [to_runtime_device(other) for other in peers],
             "quick": quick,

@@ -35,13 +35,14 @@ class ProfileRequest(Schema):
     batch_sizes: tuple[BatchSize, ...] = Field(min_length=1)
     folds: bool = Field(False, description="Whether to profile the members as fused groups too.")
     quick: bool = Field(False, description="Whether to take one short sample of each size, and only of fast sizes.")
-    layers: bool = Field(False, description="Whether a quick profile records the members' layers, as a full one does.")
+    layers: bool = Field(False, description="Whether to report the layers even in a quick profile, and even if none.")
+    skip_layers: bool = Field(False, description="Whether a full profile leaves out the layers.")
     data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
     verification: Verification | None = optional("The samples file, whose rows replace synthetic ones.")
     turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
     background: bool = Field(False, description="Ignored; earlier releases send it.")
     known: tuple[KnownSize, ...] = Field(
-        (), description="Existing points of one member and device, for which only fusion is profiled."
+        (), description="Existing points of one member and device, for which only fusion and layers are profiled."
     )
 
     @model_validator(mode="after")

@@ -27,10 +27,17 @@ from typing import Any, Final, cast
 
 from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
-from ensemble_runtime.commands.profile_records import MemberCost, MemberRecord, ProfileIdentity, ProfilingProgress
+from ensemble_runtime.commands.profile_records import (
+    LayerRecord,
+    MemberCost,
+    MemberRecord,
+    ProfileIdentity,
+    ProfilingProgress,
+)
 from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, ProfileRequest
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_summing
 from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES
@@ -188,22 +195,25 @@ def _profile_grouping(
     """Yield the records with their fusion cost, and then one of them again with the member's layers."""
     fused = list(_profile_fusion(subject, device, records, key)) if request.folds else []
     yield from fused
-    if not records or not _needs_layers(request, subject):
+    needs_layers = request.layers or not (request.quick or request.skip_layers)
+    if not (records and needs_layers and subject.member.can_share_layers):
         return
-    from ensemble_runtime.profiling.layers import profile_layers  # lazy: imports onnx
 
     smallest = records[min(records)]
-    is_timed = device.kind is DeviceKind.CPU and not subject.is_quick and smallest["seconds"] <= _MAX_TIMED_SECONDS
-    if layers := profile_layers(subject, device, is_timed=is_timed):
+    layers = _measure_layers(subject, device, smallest["seconds"])
+    if layers or request.layers:  # an empty list keeps the caller from requesting them again
         record: MemberRecord = fused[0] if fused else {**key, **smallest}
         yield {**record, "layers": layers}
 
 
-def _needs_layers(request: ProfileRequest, subject: ProfiledMember) -> bool:
-    """Return whether to record a member's layers. A full profile has them for the folds that may be added later."""
-    if not subject.member.can_share_layers or (request.quick and not request.layers):
-        return False
-    return total_model_bytes(verified_path(subject.model)) >= SMALL_MODEL_BYTES
+def _measure_layers(subject: ProfiledMember, device: Device, seconds: float) -> list[LayerRecord]:
+    """Return the layers that a member can share. `seconds` is the time of its smallest batch."""
+    if total_model_bytes(verified_path(subject.model)) < SMALL_MODEL_BYTES:
+        return []
+    from ensemble_runtime.profiling.layers import profile_layers  # lazy: imports onnx
+
+    is_timed = device.kind is DeviceKind.CPU and not subject.is_quick and seconds <= _MAX_TIMED_SECONDS
+    return profile_layers(subject, device, is_timed=is_timed)
 
 
 def _profile_fusion(
@@ -218,6 +228,10 @@ def _profile_fusion(
             # A model without an architecture hash matches only itself.
             architecture = hashed or key["digest"][:ARCHITECTURE_DIGITS]
         yield {**key, "architecture": architecture, **record}
+    could_be_forest = subject.is_quick and format_info(subject.member.model.format).is_tabular
+    if could_be_forest and records and architecture is None:
+        # The caller cannot derive from the speed that this member has no fusion costs, and would request them again.
+        yield {**key, "architecture": key["digest"][:ARCHITECTURE_DIGITS], **records[min(records)]}
 
 
 def _preload_boosters(members: Sequence[Member]) -> None:

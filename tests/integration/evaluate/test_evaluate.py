@@ -35,7 +35,8 @@ def write_member(path: Path, weights: np.ndarray) -> None:
 def store_fixed_profile(path: Path) -> None:
     """Give every member the same cost, so that the cascade does not depend on measured times."""
     points = (Point(64, 1e-4, 2**20, further_seconds=1e-4),)
-    profile = Profile(sha256(path.read_bytes()).hexdigest(), "cpu-1", "FP32", points, architecture="1" * 16)
+    digest = sha256(path.read_bytes()).hexdigest()
+    profile = Profile(digest, "cpu-1", "FP32", points, architecture="1" * 16, has_no_layers=True)
     ProfileStore(get_default_root(), read_cpu_model(), row_bytes=16).save(profile)
 
 

@@ -92,7 +92,7 @@ def test_result_extends_the_profile_and_keeps_its_uri(waiting):
     cache.observe(PODS, pod(phase="Succeeded", containerStatuses=[ended]))
     ((_, kept),) = ProfilingManager().next_actions([waiting], cache, IMAGES, 0.0).store
     assert kept["spec"]["architecture"] == "1" * 16
-    assert [point.get("furtherSeconds") for point in kept["spec"]["points"]] == [3e-5, None]
+    assert [point.get("furtherSeconds") for point in kept["spec"]["points"]] == [3e-5, None, None]
     assert kept["metadata"]["annotations"]["ensembles.dev/uri"] == URI
 
 
@@ -111,3 +111,22 @@ def test_result_on_a_labelled_node_extends_the_profile_that_lacked_it(waiting, k
     ((_, stored),) = ProfilingManager().next_actions([waiting], cache, IMAGES, 0.0).store
 
     assert stored["spec"]["deviceType"] == known_type
+
+
+@pytest.mark.parametrize(("exit_code", "layers"), [(0, []), (137, None)])
+def test_only_a_pod_that_succeeded_proves_that_a_model_has_no_layers(waiting, exit_code, layers):
+    (lacks,) = waiting.profiling.background
+    waiting = replace(waiting, profiling=ProfilingDecision(background=(replace(lacks, needs_layers=True),)))
+    cache, profiling = ObjectCache(), ProfilingManager()
+    config_map, _ = profiling.next_actions([waiting], cache, IMAGES, 0.0).apply
+    assert json.loads(config_map["data"]["request.json"])["layers"]
+    identity = {"digest": DIGEST, "deviceType": "cpu-1", "precision": "FP32", "architecture": "1" * 16}
+    message = pack([identity | {"batchSize": 1, "seconds": 1e-4, "memoryBytes": 1}])
+    ended = {"name": "runtime", "state": {"terminated": {"exitCode": exit_code, "message": message}}}
+    cache.observe(PODS, pod(phase="Failed" if exit_code else "Succeeded", containerStatuses=[ended]))
+
+    ((_, stored),) = profiling.next_actions([waiting], cache, IMAGES, 0.0).store
+
+    assert stored["spec"].get("layers") == layers
+    assert [point.get("unfusable") for point in stored["spec"]["points"]] == [True, None]
+    assert profiling.backoff.is_waiting(("n", POD), 1.0) == bool(exit_code)

@@ -10,13 +10,16 @@ import yaml
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.controller.profiling import build_model_profile
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.fusion import add_missing_fusion_costs, can_be_fused, find_fusion_groups
+from ensemble_operator.manifests.fusion import can_be_fused, find_fusion_groups
 from ensemble_operator.manifests.planning_problem import build_problem
+from ensemble_operator.manifests.profile_completion import add_missing_parts
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import ProfileRequest, build_table
+from ensemble_operator.profiles.table import ProfileRequest, build_table, parse_model_profiles
 from ensemble_runtime.config import DeviceKind, Listen
 
 DIGESTS = {name: letter * 64 for name, letter in zip(("a", "b", "c", "d"), "abcd", strict=True)}
@@ -29,6 +32,7 @@ KNOWN = build_table(
         "FP32",
         (Point(1, 0.01, 2**20, further_seconds=0.004), Point(8, 0.05, 2**20)),
         architecture="1" * 16 if name != "d" else "2" * 16,
+        has_no_layers=True,
     )
     for name, digest in DIGESTS.items()
     for type_ in ("cpu-1", "A100")
@@ -95,28 +99,55 @@ def test_member_with_other_settings_is_not_grouped(of_b: dict[str, Any]) -> None
 
 def test_only_missing_fusion_costs_are_requested() -> None:
     old = build_table(
-        Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20), Point(8, 0.05, 2**20)))
+        Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20), Point(8, 0.05, 2**20)), has_no_layers=True)
         for digest, seconds in ((DIGESTS["a"], 1e-4), (DIGESTS["b"], 1e-4), (DIGESTS["c"], 0.01))
     )
     of_b, of_d = (ProfileRequest(DIGESTS[name], "cpu-1", "FP32", (1,)) for name in "bd")
-    found = add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], [of_b, of_d], old)
+    found = add_missing_parts(spec(), DIGESTS, [GPU, CORE], [of_b, of_d], old)
     known = {name: old.profiles[DIGESTS[name], "cpu-1", "FP32", None].points for name in "ab"}
     assert found == (
         replace(of_b, known=known["b"]),  # both at once
         of_d,
         ProfileRequest(DIGESTS["a"], "cpu-1", "FP32", (), known=known["a"]),
     )
-    assert add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], (), KNOWN) == ()
+    assert add_missing_parts(spec(), DIGESTS, [GPU, CORE], (), KNOWN) == ()
 
 
 def test_gpu_members_of_few_milliseconds_are_fusion_candidates() -> None:
     old = build_table(
-        Profile(DIGESTS[name], type_, "FP32", (Point(1, seconds, 2**20),))
+        Profile(DIGESTS[name], type_, "FP32", (Point(1, seconds, 2**20),), has_no_layers=True)
         for name, seconds in (("a", 5e-3), ("b", 5e-2))
         for type_ in ("cpu-1", "A100")
     )
-    found = add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], (), old)
+    found = add_missing_parts(spec(), DIGESTS, [GPU, CORE], (), old)
     assert [(want.digest[0], want.device_type) for want in found] == [("a", "A100")]
+
+
+SLOW = Profile(DIGESTS["a"], "cpu-1", "FP32", (Point(1, 0.03, 2**20),), has_no_layers=True)
+FUSED = replace(SLOW, architecture="1" * 16)
+WITH_COST = Point(8, 2e-4, 2**20, further_seconds=1e-4)
+PATCHES = {"outputs": [{"name": "y", "datatype": "FP32", "shape": [128, 128, 128]}]}
+
+
+@pytest.mark.parametrize(
+    ("stored", "fields", "needs_layers"),
+    [
+        pytest.param(SLOW, {}, [], id="has no layers"),
+        pytest.param(replace(SLOW, has_no_layers=False), {}, [True], id="layers not measured"),
+        pytest.param(SLOW, PATCHES, [False], id="large outputs"),
+        pytest.param(replace(FUSED, points=(Point(1, 1e-4, 1), WITH_COST)), {}, [False], id="added size"),
+        pytest.param(replace(FUSED, points=(Point(1, 1e-4, 1, is_unfusable=True), WITH_COST)), {}, [], id="failed"),
+    ],
+)
+def test_only_unmeasured_parts_are_requested(stored: Profile, fields: dict[str, Any], needs_layers: list[bool]) -> None:
+    document = ModelProfile.model_validate(build_model_profile("default", stored, None, None))
+    arguments = spec(**fields), DIGESTS, [CORE], (), parse_model_profiles([document])
+
+    requests = add_missing_parts(*arguments)
+
+    assert [request.needs_layers for request in requests] == needs_layers
+    assert all(request.known == stored.points and not request.batch_sizes for request in requests)
+    assert not add_missing_parts(*arguments, runtime_release=7), "an upgrade of the operator changes no profile"
 
 
 def test_partition_disables_fusion() -> None:

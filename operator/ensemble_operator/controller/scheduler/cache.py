@@ -25,7 +25,7 @@ from ensemble_operator.controller.scheduler.demand import (
     find_replicas_of_pods,
     is_served_by_others,
 )
-from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
+from ensemble_operator.controller.scheduler.profiles import select_extensible_profiles
 from ensemble_operator.controller.scheduler.request import (
     NO_OVERHEAD,
     PodOverhead,
@@ -225,8 +225,8 @@ class ProfileTables(NamedTuple):
     """The profiles that an ensemble is planned with."""
 
     table: ProfileTable
-    without_folds: ProfileTable
-    """The subset that lacks fusion costs."""
+    extensible: ProfileTable
+    """The subset to which the operator may add fusion costs and layers."""
 
 
 @dataclass
@@ -402,7 +402,7 @@ class SchedulerCache:
         if rows not in tables:
             documents = select_profiles((record.document for record in records), rows)
             table = parse_model_profiles(document for document in documents if not _is_outdated(document))
-            tables[rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
+            tables[rows] = ProfileTables(table, select_extensible_profiles(documents))
         return tables[rows]
 
     def get_problem(

@@ -91,7 +91,7 @@ from ensemble_operator.controller.scheduler.profiles import (
     RowSizes,
     add_candidate_profiles,
     add_estimates,
-    find_missing_fusion_costs,
+    find_incomplete_profiles,
     find_missing_profiles,
     is_servable,
     list_free_pair_types,
@@ -356,14 +356,15 @@ class _SchedulingCycle:
         constraints = self._build_constraints((namespace, record.name), spec)
         offer = self._offers.get(spec, constraints)
         rows = self._rows.get(namespace, spec, rollout.digests.values())
-        measured, without_folds = self._cache.get_profiles(namespace, self._cluster.profiles.get(namespace, ()), rows)
+        measured, extensible = self._cache.get_profiles(namespace, self._cluster.profiles.get(namespace, ()), rows)
         table = add_estimates(measured, rollout.state.estimates)
         needed, missing = self._find_missing_profiles(record, spec, rollout.digests, offer, constraints, table)
         missing += find_missing_transform_profile(spec, table, self._cluster, namespace)
         background: tuple[MissingProfile, ...] = ()
         if rollout.pod_revision is not None and not spec.devices.simulated:
-            background = find_missing_fusion_costs(
-                spec, rollout.digests, offer.kinds, without_folds, self._cluster, namespace
+            release = find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), rollout.pod_revision)
+            background = find_incomplete_profiles(
+                spec, rollout.digests, offer.kinds, extensible, self._cluster, namespace, release
             )
         decision = Decision(
             outcome,

@@ -25,8 +25,8 @@ from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.simulated import build_simulated_devices
-from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.objects import make_profiling_name
+from ensemble_operator.manifests.profile_completion import add_missing_parts
 from ensemble_operator.manifests.profiling import (
     GPU_PROFILER_BYTES,
     RowSize,
@@ -283,36 +283,38 @@ def profiles_for_scale_up(
     return failed
 
 
-def profiles_without_fusion_costs(documents: Sequence[ModelProfile]) -> ProfileTable:
-    """Return the measured profiles that lack fusion costs. Hand-written profiles are never extended."""
+def select_extensible_profiles(documents: Sequence[ModelProfile]) -> ProfileTable:
+    """Return the measured profiles, except those whose architecture or layers a user has stated."""
     measured = parse_model_profiles(document for document in documents if is_measured(document))
-    every = parse_model_profiles(documents).profiles
-    return ProfileTable({key: profile for key, profile in measured.profiles.items() if every[key].architecture is None})
+    written = parse_model_profiles(document for document in documents if not is_measured(document))
+    stated = {key for key, profile in written.profiles.items() if profile.architecture or profile.layers}
+    return ProfileTable({key: profile for key, profile in measured.profiles.items() if key not in stated})
 
 
-def find_missing_fusion_costs(
+def find_incomplete_profiles(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     devices: tuple[Device, ...],
     known: ProfileTable,
     cluster: ClusterIndex,
     namespace: str,
+    runtime_release: int,
 ) -> tuple[MissingProfile, ...]:
-    """Return the profiles whose fusion costs should be measured in the background.
+    """Return the profiles whose fusion costs or layers should be measured in the background.
 
-    `known` holds the namespace's profiles that lack fusion costs. See `find_missing_profiles` for the other arguments.
+    `known` holds the namespace's extensible profiles. See `find_missing_profiles` for the other arguments.
     """
     if not known.profiles:
         return ()
     failures, pods = cluster.profiling_failures.get(namespace, {}), cluster.managed_pods.get(namespace, {})
     found = []
-    for key in add_missing_fusion_costs(spec, digests, devices, (), known):
+    for key in add_missing_parts(spec, digests, devices, (), known, runtime_release=runtime_release):
         selected = (member for member in spec.members if digests[member.name] == key.digest)
         member = next(member for member in selected if member.precision == key.precision)
         name = make_profiling_name(key.key, hash_profiling_inputs(spec, member))
         one = MissingProfile(key.key, member.name, None, failures.get(name), name in pods, pod=name, known=key.known)
         stored = known.get(*key.key)
-        found.append(replace(one, known_type=stored.device_type if stored else None))
+        found.append(replace(one, known_type=stored.device_type if stored else None, needs_layers=key.needs_layers))
     return tuple(found)
 
 

@@ -225,7 +225,10 @@ def test_fusion_costs_are_profiled_in_the_background_one_at_a_time(scheduler):
 
     rests = decide_on(scheduler, *objects, failures={("n", first.pod): "ImagePullBackOff"}).profiling.background
     assert [one.device is not None for one in rests] == [False, True]
-    known = decide_on(scheduler, body, old("a", architecture="1" * 16), old("b", architecture="1" * 16), node())
+    complete = {"architecture": "1" * 16, "layers": []}
+    partly = decide_on(scheduler, body, old("a", **complete), old("b", architecture="1" * 16), node())
+    assert [(one.member, one.needs_layers) for one in partly.profiling.background] == [("b", True)]
+    known = decide_on(scheduler, body, old("a", **complete), old("b", **complete), node())
     assert known.profiling.background == ()
     written = old("a")
     del written["metadata"]["labels"]
