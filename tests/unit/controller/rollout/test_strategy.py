@@ -293,3 +293,13 @@ def test_rolling_update_stays_within_its_limits(data, replicas, surge, unavailab
             done = data.draw(st.lists(st.sampled_from(changing), min_size=1))
             cluster = [replace(p, ready=True) if p in done else p for p in cluster if not (p.deleting and p in done)]
     assert {pod.name for pod in cluster} == {want.pods[0] for want in goal} and not now.mixed
+
+
+@pytest.mark.parametrize(("replicas", "stopped"), [(2, 1), (3, 0)])
+def test_replica_without_a_plan_counts_as_unavailable(replicas, stopped):
+    old = pods(wanted(0, devices=("g0",))) + pods(wanted(1, devices=("g1",)))
+    new = [wanted(replica, revision="s", devices=(f"g{replica}",)) for replica in range(2)]
+
+    step = next_rollout_step(new, old, ROLLING, limits=RolloutLimits(max_unavailable=1, replicas=replicas))
+
+    assert len(step.delete) == stopped
