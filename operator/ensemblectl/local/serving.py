@@ -21,6 +21,7 @@ from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.sizes import shared_memory_bound
+from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.errors import EnsembleError, PortTakenError
 from ensemble_runtime.util.formatting import format_number
 from ensemble_runtime.versions.installed import REPORTED_VARIABLE
@@ -73,7 +74,7 @@ class RuntimeProcess:
 
         Args:
             log: The file descriptor for the runtime's output. In a notebook, `sys.stderr` may have none.
-            updates: The file that will hold an `Update`.
+            updates: The file that will hold an `Update`. Its folder also gets copies of each version's local files.
         """
         self._config = config
         host = config.listen.host
@@ -82,6 +83,8 @@ class RuntimeProcess:
 
         arguments = [] if updates is None else ["--updates", str(updates)]
         variables = {REPORTED_VARIABLE: "1"}
+        if updates is not None:
+            variables[SNAPSHOTS_VARIABLE] = str(updates.with_name("snapshots"))
         if tuning.value is not None:
             variables[PROVISIONAL_VARIABLE] = tuning.value
         stop_seconds = config.serving.drain_ms / 1000 + _GRACE_SECONDS

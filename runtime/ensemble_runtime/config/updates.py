@@ -35,6 +35,8 @@ MAX_UPDATE_BYTES = 2**20
 
 UPDATE_FILE_VARIABLE = "ENSEMBLE_UPDATE_FILE"
 """The environment variable that is the default of `serve --updates`."""
+SNAPSHOTS_VARIABLE = "ENSEMBLES_SNAPSHOTS"
+"""The environment variable that names a folder for copies of local files, if the next version will overwrite them."""
 SIDECARS_VARIABLE = "ENSEMBLE_DOWNLOAD_SIDECARS"
 """The environment variable that maps the files which need a Secret to the addresses of their sidecars, in JSON."""
 

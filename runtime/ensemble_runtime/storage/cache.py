@@ -30,6 +30,7 @@ from typing import IO
 from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.spec import FILE_FORMAT
+from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
 from ensemble_runtime.storage.external_data import (
@@ -77,6 +78,11 @@ class FetchedModel:
     trained_with: tuple[str, ...] = ()
     """The versions that the file records, once the supervisor has read them."""
 
+    @property
+    def is_cached(self) -> bool:
+        """Whether the file is a download or a snapshot, and not the user's own."""
+        return self.stamps is None
+
     def without_lease(self) -> FetchedModel:
         """Return a copy for another process, while this process keeps the lease."""
         return replace(self, lease=None, prepare=self.prepare and self.prepare.without_lease())
@@ -118,7 +124,7 @@ def fetch(
     """
     uri = urllib.parse.urlsplit(source.uri)
     if uri.scheme == "file":
-        return _hash_local(source, _local_path(uri), progress, max_bytes)
+        return _take_snapshot(source, _hash_local(source, _local_path(uri), progress, max_bytes))
     if source.sha256 is None:
         return _download_to_cache(source, cache, progress, max_bytes)
     entry = _entry_path(cache, source.sha256)
@@ -129,6 +135,20 @@ def fetch(
             return _download_to_cache(source, cache, progress, max_bytes)
         except ModelUnavailableError as error:
             raise ModelNotCachedError(str(error)) from error
+
+
+def _take_snapshot(source: ModelSource, model: FetchedModel) -> FetchedModel:
+    """Return a private copy of a local model, if `SNAPSHOTS_VARIABLE` is set. Its folder works like the cache."""
+    folder = os.environ.get(SNAPSHOTS_VARIABLE)
+    if not folder or model.path.suffix == ".py":  # a script may open the files beside it
+        return model
+    pinned = source.model_copy(update={"uri": model.path.as_uri(), "sha256": model.sha256})
+    existing = _open_verified(_entry_path(Path(folder), model.sha256), model.sha256, model.modules)
+    try:
+        return existing or _download_to_cache(pinned, Path(folder), None, MAX_MODEL_BYTES)
+    except ModelUnavailableError as error:
+        logger.warning("cannot copy to TMPDIR, so do not overwrite this file while it is served: %s", error)
+        return model
 
 
 def with_lease(model: FetchedModel) -> FetchedModel:
@@ -304,11 +324,15 @@ def _prepare_download(uri: str, cache: Path, progress: Progress | None) -> _Down
     if uri.startswith("oci://"):
         return open_artifact(uri, cache, progress).read_file
 
+    def copy(consume: FileConsumer) -> None:
+        with _local_path(urllib.parse.urlsplit(uri)).open("rb") as file:
+            consume(file, None)
+
     def download(consume: FileConsumer) -> None:
         with open_remote(uri) as (remote, total):
             consume(remote, total)
 
-    return download
+    return copy if uri.startswith("file://") else download
 
 
 def _save(download: _Download, target: IO[bytes], hasher: _Hasher) -> None:
@@ -320,7 +344,7 @@ def _save(download: _Download, target: IO[bytes], hasher: _Hasher) -> None:
 def sibling_uri(uri: str, name: str, levels: int = 1) -> str:
     """Return the URI of a file in the same folder, or with `levels=2` in its parent, with the same credentials."""
     parts = urllib.parse.urlsplit(uri)
-    escaped = urllib.parse.quote(name) if parts.scheme in ("http", "https") else name
+    escaped = urllib.parse.quote(name) if parts.scheme in ("http", "https", "file") else name
     path = f"{parts.path.rsplit('/', levels)[0]}/{escaped}"
     return urllib.parse.urlunsplit((parts.scheme, parts.netloc, path, parts.query, parts.fragment))
 

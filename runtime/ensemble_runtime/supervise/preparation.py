@@ -100,7 +100,10 @@ class Preparation:
                 writer.send((error.exit_code, str(error)))
             return 0
 
-        self.uncached = [key for key, source in sources.items() if not is_available_locally(source, cache)]
+        self.uncached = []
+        for key, source in sources.items():
+            if source.uri.startswith("file://") or not is_available_locally(source, cache):
+                self.uncached.append(key)
         self._reader, writer = Pipe(duplex=False)
         parent = os.getpid()
         self._pid = os.fork()

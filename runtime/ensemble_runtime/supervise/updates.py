@@ -285,7 +285,8 @@ class Updater:
         if attempt.download is not None:
             if (models := attempt.download.poll()) is None:
                 return
-            self._downloaded |= {models[name].path for name in attempt.download.uncached}
+            added = [models[name] for name in attempt.download.uncached]
+            self._downloaded |= {model.path for model in added if model.is_cached}
             attempt.models, attempt.download = models, None
         if self._versions.pending is None:
             if not self._can_stage(attempt.change):
