@@ -34,7 +34,7 @@ from ensemble_operator.manifests.objects import Object, Owner, append_suffix, du
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Member, Schema
 from ensemble_runtime.config.analysis import Verdict
-from ensemble_runtime.config.updates import Version
+from ensemble_runtime.config.updates import Version, describe_fixed_change, list_fixed_differences
 
 VersionId = NewType("VersionId", str)
 """Identifies what pods serve: the fields that they are built from, and the model digests."""
@@ -63,6 +63,13 @@ _POD_FIELDS = (
     "verification",
     "explanation",
 )
+LOCATION_FIELDS = {"uri", "sha256", "secret_name"}
+_IN_PLACE_FIELDS: dict[str, Any] = {
+    "members": {"__all__": {"weight": True, "shadow": True, "calibration": True, "model": LOCATION_FIELDS}},
+    "combination": {"cascade"},
+    "serving": {"quorum", "timeout_ms", "member_timeout_ms"},
+    "verification": True,
+}
 _PLACEMENT_FIELDS = {
     "tolerations",
     "priority_class_name",
@@ -218,6 +225,17 @@ def hash_desired_spec(spec: EnsembleSpec) -> DesiredSpecHash:
 def hash_change(spec: EnsembleSpec) -> DesiredSpecHash:
     """Hash the spec without its capacity and `restartedAt`. Editing those must not resume a rejected change."""
     return hash_desired_spec(spec.model_copy(update={"autoscaling": None, "restarted_at": None}))
+
+
+def check_fixed_fields(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
+    """Return why a change needs new pods, if it is to a field that cannot change in place."""
+    excluded = _IN_PLACE_FIELDS | dict.fromkeys(_UNVERSIONED_FIELDS, True)
+    before, after = (spec.model_dump(by_alias=True, exclude=excluded) for spec in (running, desired))
+    paths = [("spec", *path) for path in list_fixed_differences(before, after)]
+    if not paths:
+        return None
+    fields = dict.fromkeys(f"spec.{path[1]}" for path in paths)
+    return describe_fixed_change(paths) or f"the change to {', '.join(fields)} cannot be made in place"
 
 
 def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:

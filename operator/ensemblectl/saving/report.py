@@ -32,6 +32,8 @@ class SaveReport:
     """For each member, whether it has engines. The text starts with "accelerated" or "not accelerated"."""
     devices: Sequence[str] = ()
     """The devices on which the members were verified: "CPU", or "GPU" with its type."""
+    restart_cause: str | None = None
+    """Why a server of the folder's earlier version cannot switch in place. Empty if it can; None for a new folder."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -47,6 +49,10 @@ class SaveReport:
         if self.devices:
             lines.append(f"verified on: {', '.join(self.devices)}")
         lines += self._list_acceleration()
+        if self.restart_cause:
+            lines.append(f"this version needs a restart or new pods: {self.restart_cause}")
+        elif self.restart_cause is not None:
+            lines.append("this version can replace the earlier one in place")
         lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
 

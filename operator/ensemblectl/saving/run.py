@@ -65,6 +65,7 @@ from ensemblectl.saving.settings.edits import Tree
 from ensemblectl.saving.settings.merge import merge_settings
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
+from ensemblectl.saving.succession import find_restart_cause
 from ensemblectl.saving.unbatched.limits import describe_serialized_limits, list_serialized_tensors
 from ensemblectl.saving.user_state import preserve_user_state
 from ensemblectl.saving.writers.acceleration import describe_acceleration
@@ -198,6 +199,7 @@ def save(
         warnings += provide_packages(draft, generated["spec"], captures, runs_trials=verify)
         warnings += [*captures.list_warnings(), *captures.describe_files(sample.records)]
         warnings += _write_settings(generated, settings, draft, destination)
+        restart_cause = find_restart_cause(destination, draft, warnings)
         acceleration = describe_acceleration(plain.definition.models, stored, _read_generated(draft)["spec"])
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
@@ -217,6 +219,7 @@ def save(
         was_served=verify,
         acceleration=acceleration,
         devices=check.devices,
+        restart_cause=restart_cause,
     )
     with show_notes():
         note(str(report))

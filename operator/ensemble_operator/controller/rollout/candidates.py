@@ -13,23 +13,20 @@ from ensemble_operator.controller.decision import Candidate, PendingSpec
 from ensemble_operator.controller.kube.records import SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.manifests.model_volumes import list_claims, list_ensemble_claims
-from ensemble_operator.manifests.revision import RolloutState, VersionId, hash_version
+from ensemble_operator.manifests.revision import (
+    LOCATION_FIELDS,
+    RolloutState,
+    VersionId,
+    check_fixed_fields,
+    hash_version,
+)
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.updates import (
-    describe_fixed_change,
     has_new_transform_files,
     list_fitted_files,
-    list_fixed_differences,
 )
 from ensemble_runtime.config.verification import SAMPLES_KEY
 
-_LOCATION = {"uri", "sha256", "secret_name"}
-_IN_PLACE_FIELDS: dict[str, Any] = {
-    "members": {"__all__": {"weight": True, "shadow": True, "calibration": True, "model": _LOCATION}},
-    "combination": {"cascade"},
-    "serving": {"quorum", "timeout_ms", "member_timeout_ms"},
-    "verification": True,
-}
 _SCHEDULING_FIELDS: dict[str, Any] = dict.fromkeys(("weight", "shadow", "batch_sizes", "device_kinds", "fuse"), True)
 """The fields of a member that do not affect its output."""
 
@@ -101,7 +98,7 @@ def _has_new_steps(desired: PendingSpec, served: ServedSpec, members: Iterable[M
 
 
 def _identify_member(member: MemberSpec, digests: Mapping[str, str]) -> object:
-    return digests[member.name], member.model_dump(exclude={**_SCHEDULING_FIELDS, "model": _LOCATION})
+    return digests[member.name], member.model_dump(exclude={**_SCHEDULING_FIELDS, "model": LOCATION_FIELDS})
 
 
 def _check_specs(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str]) -> str | None:
@@ -114,20 +111,11 @@ def _check_specs(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str
     if rollout.mix_revisions is False and (spec.replicas > 1 or spec.autoscaling is not None):
         return "rollout.mixRevisions is false, and pods do not switch at the same instant"
     return (
-        _check_fixed_fields(good.spec, spec)
+        check_fixed_fields(good.spec, spec)
         or _check_members(good, spec, digests)
         or _check_fitted_files(good.spec, spec)
         or _check_verification(good.spec, spec)
     )
-
-
-def _check_fixed_fields(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
-    before, after = (spec.model_dump(by_alias=True, exclude=_IN_PLACE_FIELDS) for spec in (running, desired))
-    paths = [("spec", *path) for path in list_fixed_differences(before, after)]
-    if not paths:
-        return None
-    fields = dict.fromkeys(f"spec.{path[1]}" for path in paths)
-    return describe_fixed_change(paths) or f"the change to {', '.join(fields)} cannot be made in place"
 
 
 def _check_members(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str]) -> str | None:
