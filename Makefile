@@ -240,6 +240,10 @@ bench-saved-optimized: $(DEV_READY) ## Three saved image classifiers after `opti
 bench-breadth: $(DEV_READY) ## Ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.breadth $(ARGS)
 
+.PHONY: bench-analysis
+bench-analysis: $(DEV_READY) ## How often the default analysis passes a refit, and rejects a mistake
+	$(BIN)/python -m benchmarks.workloads.analysis $(ARGS)
+
 .PHONY: bench-shared-layers
 bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lower layers, compared with OpenVINO behind mosec
 	$(BIN)/python -m benchmarks.workloads.shared_layers $(ARGS)

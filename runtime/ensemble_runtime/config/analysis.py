@@ -3,19 +3,45 @@
 Runtimes report `AnalysisSums`. The operator, or `ensemblectl up --watch`, adds them up and calls `judge` as often as
 it likes, because the bounds are confidence sequences: they hold at all sample sizes at once (Robbins, "Statistical
 methods related to the law of the iterated logarithm", 1970).
+
+The results are judged by `config.differences`. Agreeing rows are counted instead if the user has set a limit for them,
+and if there are no differences: for outputs such as masks, for one repeated record, and from a runtime before 0.8.0.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
+from typing import Annotated, NamedTuple
 
-from pydantic import Field
+from pydantic import Field, StringConstraints
 
-from ensemble_runtime.config.base import MAX_MEMBERS, Name, Schema
+from ensemble_runtime.config.base import MAX_MEMBERS, Name, Schema, optional
+from ensemble_runtime.config.differences import (
+    MAX_DIFFERENCES,
+    MAX_KEY_LENGTH,
+    Difference,
+    Measure,
+    pool_differences,
+    select_predictions,
+)
 
 _BISECTIONS = 30
+_MIN_AGREEMENT = 0.95
+_MIN_MEMBER_AGREEMENT = 0.5
+_TOLERANCE = 0.1
+_MAX_KEYS = 64
+_NAMED_KEYS = 3
+_EXTENSION = 5
+"""A difference that may be chance extends the analysis to this multiple of `minRows`."""
+_MIN_CLASS_ROWS = 10
+_MIN_TIMINGS = 16
+"""The first batches of a model are slow, so fewer timings reject nothing."""
+_SCALE = "where 0 is equal and 1 is unrelated"
+
+_Key = Annotated[str, StringConstraints(max_length=MAX_KEY_LENGTH)]
 
 
 class Analysis(Schema):
@@ -24,20 +50,18 @@ class Analysis(Schema):
     min_rows: int = Field(
         1000, ge=1, le=10**9, description="Rows to compare before a change can pass. It can fail on fewer."
     )
-    min_agreement: float = Field(
-        0.95,
+    min_agreement: float | None = optional(
+        "Minimum share of rows on which the ensemble's outputs with and without the change agree. This field or "
+        "`tolerance` replaces the default check, which allows the differences of a refit. With only `tolerance`: 0.95.",
         gt=0,
         lt=1,
-        description="Minimum share of rows on which the ensemble's outputs with and without the change agree.",
     )
-    min_member_agreement: float = Field(
-        0.5,
+    min_member_agreement: float | None = optional(
+        "Minimum share of rows on which a changed member roughly agrees with its previous model. It detects a "
+        "broken member whose weight is too small to change the ensemble's output. 0 disables the check. Default: "
+        "0.5 with `minAgreement` or `tolerance`, and otherwise only an unrelated member fails.",
         ge=0,
         lt=1,
-        description=(
-            "Minimum share of rows on which a changed member roughly agrees with its previous model. It detects a "
-            "broken member whose weight is too small to change the ensemble's output. 0 disables the check."
-        ),
     )
     max_slowdown: float | None = Field(
         None,
@@ -45,14 +69,12 @@ class Analysis(Schema):
         le=1000,
         description="Maximum compute time of all members with the change, relative to the time without. Default: any.",
     )
-    tolerance: float = Field(
-        0.1,
+    tolerance: float | None = optional(
+        "The difference up to which a row agrees: in standard deviations for values, in cosine distance for "
+        "embeddings, and as a share of the labels, foreground or boxes of a row. A single class must be equal. "
+        "With only `minAgreement`: 0.1.",
         ge=0,
         lt=1,
-        description=(
-            "The difference up to which a row agrees: in standard deviations for values, in cosine distance for "
-            "embeddings, and as a share of the labels, foreground or boxes of a row. A single class must be equal."
-        ),
     )
     confidence: float = Field(0.95, ge=0.5, lt=1, description="Confidence level of each check.")
     timeout_seconds: int = Field(
@@ -61,6 +83,15 @@ class Analysis(Schema):
         le=30 * 86_400,
         description="A change that is undecided after this long, e.g. for lack of traffic, is rolled back.",
     )
+    ignored_keys: tuple[_Key, ...] | None = optional(
+        "Keys of the results, as a rejection names them, that the default check leaves out with all that they contain.",
+        max_length=_MAX_KEYS,
+    )
+
+    @property
+    def row_tolerance(self) -> float:
+        """`tolerance`, or its default."""
+        return _TOLERANCE if self.tolerance is None else self.tolerance
 
 
 class Share(Schema):
@@ -106,6 +137,8 @@ class AnalysisSums(Schema):
     failed_rows: int = Field(0, ge=0, description="Rows for which only the candidate failed or returned NaN.")
     timings: Share = Field(Share(), description="Timed groups of rows, and those within `maxSlowdown`.")
     log_slowdown: float = Field(0, allow_inf_nan=False, description="Sum of the logarithms of their slowdowns.")
+    differences: tuple[Difference, ...] | None = optional("Of each key and changed member.", max_length=MAX_DIFFERENCES)
+    disagreeing_rows: dict[_Key, int] | None = optional("By key of the results.", max_length=_MAX_KEYS)
 
 
 def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
@@ -113,12 +146,15 @@ def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
     pooled = AnalysisSums()
     for part in parts:
         members = {name: pooled.members.get(name, Share()) + share for name, share in part.members.items()}
+        disagreeing = Counter(pooled.disagreeing_rows) + Counter(part.disagreeing_rows)
         pooled = AnalysisSums(
             rows=pooled.rows + part.rows,
             members=pooled.members | members,
             failed_rows=pooled.failed_rows + part.failed_rows,
             timings=pooled.timings + part.timings,
             log_slowdown=pooled.log_slowdown + part.log_slowdown,
+            differences=pool_differences([*(pooled.differences or ()), *(part.differences or ())]) or None,
+            disagreeing_rows=dict(disagreeing.most_common(_MAX_KEYS)) or None,
         )
     return pooled
 
@@ -154,13 +190,16 @@ def judge(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float = 0.0) 
     lower, upper = rows.find_bounds(analysis.confidence)
     agreement = rows.passed / rows.total if rows.total else None
     slowdown = math.exp(min(sums.log_slowdown / timings.total, 50)) if timings.total else None
-    outcome, reason, cause = _decide(analysis, sums)
+    differences = _select_differences(analysis, sums)
+    outcome, reason, cause = _decide(analysis, sums, differences)
     if outcome is Outcome.UNDECIDED and elapsed_seconds >= analysis.timeout_seconds:
         outcome, reason = Outcome.FAILED, "AnalysisTimeout"
         cause = f"undecided after {analysis.timeout_seconds} s: {cause}"
-    if agreement is not None:
+    if differences:
+        cause += _summarize_differences(sums, differences, reason)
+    elif agreement is not None:
         cause += f"; agreement {agreement:.2%} ({lower:.2%} to {upper:.2%}) on {rows.total:,} rows"
-    if slowdown is not None:
+    if slowdown is not None and timings.total >= _MIN_TIMINGS:
         cause += f", slowdown {slowdown:.2f}x"
     return Verdict(
         outcome=outcome,
@@ -174,25 +213,108 @@ def judge(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float = 0.0) 
     )
 
 
-def _decide(analysis: Analysis, sums: AnalysisSums) -> tuple[Outcome, str, str]:
-    lower, upper = sums.rows.find_bounds(analysis.confidence)
-    # A sign test: the median slowdown is within the limit if more than half of the timings are.
-    fast_lower, fast_upper = sums.timings.find_bounds(analysis.confidence) if analysis.max_slowdown else (1, 1)
-    min_agreement, max_slowdown = f"minAgreement {analysis.min_agreement:g}", f"maxSlowdown {analysis.max_slowdown}"
+class _Finding(NamedTuple):
+    outcome: Outcome
+    reason: str
+    cause: str
+
+
+def _select_differences(analysis: Analysis, sums: AnalysisSums) -> list[Difference]:
+    """Return the differences that decide the analysis. There are none if the agreeing rows decide it."""
+    if analysis.min_agreement is not None or analysis.tolerance is not None:
+        return []
+    ignored = tuple(key + separator for key in analysis.ignored_keys or () for separator in ".[ ")
+    predictions = select_predictions(sums.differences or ())
+    results = [each for each in predictions if not each.member and not f"{each.key}.".startswith(ignored)]
+    if not results or analysis.min_member_agreement is not None:
+        return results
+    return results + [each for each in predictions if each.member]
+
+
+def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> _Finding:
     if sums.failed_rows:
-        return Outcome.FAILED, "CandidateError", f"the candidate failed or returned NaN for {sums.failed_rows:,} rows"
-    if upper < analysis.min_agreement:
-        return Outcome.FAILED, "LowAgreement", f"the agreement is below {min_agreement}"
+        cause = f"the candidate failed or returned NaN for {sums.failed_rows:,} rows"
+        return _Finding(Outcome.FAILED, "CandidateError", cause)
+    findings = []
+    has_rows = sums.rows.total >= analysis.min_rows
+    if not has_rows:
+        cause = f"{sums.rows.total:,} of {analysis.min_rows:,} rows compared"
+        findings.append(_Finding(Outcome.UNDECIDED, "TooFewRows", cause))
+    # The default check never ends early, because the first rows may all be alike.
+    has_limits = analysis.min_agreement is not None or analysis.tolerance is not None
+    counts_rows = has_limits or (has_rows and not differences)
+    if counts_rows:
+        findings += _check_agreement(analysis, sums)
+    elif has_rows:
+        findings += _check_differences(analysis, sums, differences)
+    if counts_rows or analysis.min_member_agreement is not None:
+        findings += _check_member_agreement(analysis, sums)
+    findings += _check_slowdown(analysis, sums.timings)
+    failures = [finding for finding in findings if finding.outcome is Outcome.FAILED]
+    return next(iter(failures + findings), _Finding(Outcome.PASSED, "ChecksPassed", "all checks passed"))
+
+
+def _check_differences(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> Iterator[_Finding]:
+    is_final = sums.rows.total >= _EXTENSION * analysis.min_rows
+    excessive = [difference for difference in differences if difference.is_excessive]
+    failed = []
+    for difference in excessive:
+        # Among many classes, a small one loses its rows by chance.
+        is_small_class = difference.measure is Measure.CLASS and difference.rows < _MIN_CLASS_ROWS
+        if (is_final and not is_small_class) or difference.is_significant(analysis.confidence):
+            failed.append(difference)
+    if failed:
+        results = [difference.describe() for difference in failed if not difference.member]
+        members = [difference.describe() for difference in failed if difference.member]
+        cause = ", ".join(results[:_NAMED_KEYS] + members[:_NAMED_KEYS])
+        yield _Finding(Outcome.FAILED, "LowAgreement" if results else "LowMemberAgreement", f"{cause}, {_SCALE}")
+    elif excessive and not is_final:
+        yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed, because {excessive[0].describe()}")
+
+
+def _check_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[_Finding]:
+    limit = analysis.min_agreement or _MIN_AGREEMENT
+    lower, upper = sums.rows.find_bounds(analysis.confidence)
+    keys = ""
+    for key, rows in Counter(sums.disagreeing_rows).most_common(_NAMED_KEYS):
+        keys += f", '{key}' differs on {rows:,} rows"
+    if upper < limit:
+        yield _Finding(Outcome.FAILED, "LowAgreement", f"the agreement is below minAgreement {limit:g}{keys}")
+    elif lower < limit:
+        yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed to check minAgreement {limit:g}{keys}")
+
+
+def _check_member_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[_Finding]:
+    limit = _MIN_MEMBER_AGREEMENT if analysis.min_member_agreement is None else analysis.min_member_agreement
     for name, share in sorted(sums.members.items()):
-        if share.find_bounds(analysis.confidence)[1] < analysis.min_member_agreement:
+        if share.find_bounds(analysis.confidence)[1] < limit:
             cause = f"member '{name}' agrees with its previous model on {share.passed:,} of {share.total:,} rows"
-            limit = f"minMemberAgreement {analysis.min_member_agreement:g}"
-            return Outcome.FAILED, "LowMemberAgreement", f"{cause}, which is below {limit}"
-    if fast_upper < 0.5:
-        return Outcome.FAILED, "TooSlow", f"the slowdown is above {max_slowdown}"
-    if sums.rows.total < analysis.min_rows:
-        return Outcome.UNDECIDED, "TooFewRows", f"{sums.rows.total:,} of {analysis.min_rows:,} rows compared"
-    if lower < analysis.min_agreement or fast_lower <= 0.5:
-        limit = min_agreement if lower < analysis.min_agreement else max_slowdown
-        return Outcome.UNDECIDED, "Inconclusive", f"more rows are needed to check {limit}"
-    return Outcome.PASSED, "ChecksPassed", "all checks passed"
+            cause += f", which is below minMemberAgreement {limit:g}"
+            yield _Finding(Outcome.FAILED, "LowMemberAgreement", cause)
+
+
+def _check_slowdown(analysis: Analysis, timings: Share) -> Iterator[_Finding]:
+    """Apply a sign test: the median slowdown is within the limit if more than half of the timings are."""
+    if analysis.max_slowdown is None:
+        return
+    lower, upper = timings.find_bounds(analysis.confidence)
+    limit = f"maxSlowdown {analysis.max_slowdown}"
+    if upper < 0.5 and timings.total >= _MIN_TIMINGS:
+        yield _Finding(Outcome.FAILED, "TooSlow", f"the slowdown is above {limit}")
+    elif lower <= 0.5:
+        yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed to check {limit}")
+
+
+def _summarize_differences(sums: AnalysisSums, differences: list[Difference], reason: str) -> str:
+    """Return the figures that follow the cause in a message."""
+    if reason == "TooFewRows":
+        return ""
+    summary = ""
+    if reason == "ChecksPassed":
+        largest = next(difference for difference in differences if difference.measure is not Measure.CLASS)
+        summary = f"; {largest.describe()}"
+        changed = {each.key for each in sums.differences or () if each.paired and not each.member}
+        skipped = sorted(changed - {difference.key for difference in differences})
+        if skipped:
+            summary += f"; left out as constant, random or ignored: {', '.join(skipped[:_NAMED_KEYS])}"
+    return f"{summary}; {sums.rows.total:,} rows compared"

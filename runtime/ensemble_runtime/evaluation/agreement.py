@@ -104,6 +104,11 @@ class Agreement:
             agreeing &= self._compare(i, expected[i], actual[i])
         return agreeing
 
+    def count_disagreeing_rows(self, expected: Outputs, actual: Outputs) -> dict[str, int]:
+        """Return the number of rows that disagree, by the name of the output."""
+        outputs = self._config.outputs
+        return {outputs[i].name: int((~self._compare(i, expected[i], actual[i])).sum()) for i in self._measures}
+
     def measure_error(self, expected: Outputs, actual: Outputs) -> float:
         """Return a smooth error, which ranks alternatives on too few rows to count disagreements."""
         return sum(

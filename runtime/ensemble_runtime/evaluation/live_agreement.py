@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Share
+from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, pool_differences
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.evaluation.agreement import Agreement, OfflineCombiner, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.result_agreement import SCALE_BYTES, SCALE_ROWS, ResultComparator, flatten_result
+from ensemble_runtime.evaluation.result_differences import DifferenceMeter
+from ensemble_runtime.evaluation.result_features import Path
 
 _MEMBER_TOLERANCE = 0.5
 """A retrained member may differ much more than the ensemble; only an unrelated output disagrees."""
 _TIMING_ROWS = 16
 """Minimum rows in one timing, so that most timings include the later stages of a cascade."""
+_MAX_REMEMBERED_ROWS = 2**16
+_REPORTED_KEYS = 16
+_MEMBER_ROWS = 32
 
 
 class RowComparator:
@@ -26,6 +33,7 @@ class RowComparator:
     def __init__(self, config: RuntimeConfig, tolerance: float) -> None:
         self._config, self._tolerance = config, tolerance
         self._sample: list[Outputs] = []
+        self.disagreeing_rows: Counter[str] = Counter()
         has_values = any(select_measure(config, spec) == "value" for spec in config.outputs)
         self._agreement = None if has_values else Agreement(config, tolerance, ())
 
@@ -40,7 +48,10 @@ class RowComparator:
             return Share()
         if any(one.shape != other.shape for one, other in zip(expected, actual, strict=True)):
             return Share(total=len(expected[0]))
-        return Share(total=len(expected[0]), passed=int(self._agreement.find_agreeing_rows(expected, actual).sum()))
+        agreeing = self._agreement.find_agreeing_rows(expected, actual)
+        if not agreeing.all():
+            self.disagreeing_rows += Counter(self._agreement.count_disagreeing_rows(expected, actual))
+        return Share(total=len(agreeing), passed=int(agreeing.sum()))
 
     def _add_to_sample(self, expected: Outputs) -> None:
         self._sample.append(expected)
@@ -58,13 +69,18 @@ class RowComparator:
 class ItemComparator:
     """Counts the agreeing items of two streams of results. Outputs that declare their `kind` are compared as rows."""
 
-    def __init__(self, config: RuntimeConfig, specs: Sequence[TensorSpec], tolerance: float) -> None:
+    def __init__(
+        self, config: RuntimeConfig, specs: Sequence[TensorSpec], tolerance: float, usual_keys: Collection[Path] = ()
+    ) -> None:
+        """`usual_keys` may be reported; see `DifferenceMeter`."""
+        self._usual_keys = usual_keys
         self._declared = [index for index, spec in enumerate(specs) if spec.kind is not None]
         self._others = [index for index, spec in enumerate(specs) if spec.kind is None]
         self._other_specs = [specs[index] for index in self._others]
         declared_specs = tuple(specs[index] for index in self._declared)
         self._rows = RowComparator(config.model_copy(update={"outputs": declared_specs}), tolerance)
         self._results = ResultComparator(tolerance)
+        self.disagreeing_rows = self._rows.disagreeing_rows
 
     def compare(self, expected: Outputs, actual: Outputs) -> Share:
         """Compare one batch."""
@@ -77,10 +93,17 @@ class ItemComparator:
             leaves.append(flatten_result(self._other_specs, [outputs[index][item] for index in self._others]))
             rows.append([outputs[index][item : item + 1] for index in self._declared])
         share = self._results.compare(*leaves)
+        self.disagreeing_rows.update(set(map(self._name_key, self._results.disagreeing_paths)))
         if not self._declared:
             return share
         declared = self._rows.compare(*rows)
         return Share(total=min(share.total, declared.total), passed=min(share.passed, declared.passed))
+
+    def _name_key(self, path: Sequence[str | int]) -> str:
+        keys = tuple(key for key in path if isinstance(key, str))
+        while len(keys) > 1 and keys not in self._usual_keys:
+            keys = keys[:-1]
+        return ".".join(keys)
 
 
 class MemberComparator:
@@ -93,6 +116,7 @@ class MemberComparator:
             if not spec.is_derived and (returned is None or spec.name in returned):
                 self._own.append(index)
         specs = tuple(config.outputs[index] for index in self._own)
+        self._meter = DifferenceMeter(specs, name)
         self._comparator: RowComparator | ItemComparator
         if rule_traits(config.combination.rule).combines:
             self._comparator = RowComparator(config.model_copy(update={"outputs": specs}), _MEMBER_TOLERANCE)
@@ -104,6 +128,15 @@ class MemberComparator:
         if len(expected[0]) != len(actual[0]):
             return Share()
         return self._comparator.compare([expected[i] for i in self._own], [actual[i] for i in self._own])
+
+    def measure_differences(self, expected: Outputs, actual: Outputs) -> list[Difference]:
+        """Return the sums of one batch for the default check."""
+        expected = [expected[index] for index in self._own]
+        actual = [actual[index] for index in self._own]
+        is_serialized = expected[0].dtype == np.uint8 and expected[0].ndim > 1
+        if is_serialized or len(expected[0]) != len(actual[0]):
+            return []
+        return self._meter.compare(expected, actual, range(min(len(expected[0]), _MEMBER_ROWS)))
 
 
 @dataclass(frozen=True)
@@ -117,6 +150,8 @@ class MirrorResult:
     """The compute time of each of those members."""
     is_postprocessed: bool = False
     """Whether `combined` holds the results of the transforms. `members` then has at most the first rows."""
+    repeated: Outputs | None = None
+    """`combined` of a second run, which shows the keys that are random."""
 
 
 class VersionComparator:
@@ -132,14 +167,17 @@ class VersionComparator:
             OfflineCombiner(config, None, costs) if config.combination.cascade else None
             for config in (current, candidate)
         ]
-        self._ensemble = RowComparator(current, analysis.tolerance)
+        self._ensemble = RowComparator(current, analysis.row_tolerance)
         results = [spec for spec in current.request_signature.outputs if not spec.on_request]
-        self._results = ItemComparator(current, results, analysis.tolerance)
+        self._row_meter = DifferenceMeter(current.outputs)
+        self._result_meter = DifferenceMeter(results)
+        self._results = ItemComparator(current, results, analysis.row_tolerance, self._result_meter.usual_keys)
+        self._seen_inputs: set[int] = set()
         self._members = {name: MemberComparator(current, name) for name in changed}
         self._timed_rows, self._seconds = 0, np.zeros(2)
 
-    def compare(self, current: MirrorResult, candidate: MirrorResult) -> AnalysisSums:
-        """Return the sums of one batch."""
+    def compare(self, current: MirrorResult, candidate: MirrorResult, inputs: Sequence[int] = ()) -> AnalysisSums:
+        """Return the sums of one batch. `inputs` has a hash for each row, so that repeated requests count once."""
         served = []
         for i, (result, cascade) in enumerate(zip((current, candidate), self._cascades, strict=True)):
             # A cascade is replayed, and each member costs only the share of the rows that reaches it.
@@ -154,7 +192,13 @@ class VersionComparator:
             members[name] = self._members[name].compare(current.members[name], candidate.members[name])
         failed = int((find_finite_rows(served[0]) & ~find_finite_rows(served[1])).sum())
         ensemble = self._results if current.is_postprocessed else self._ensemble
-        sums = AnalysisSums(rows=ensemble.compare(*served), members=members, failed_rows=failed)
+        differences = pool_differences(self._measure_differences(current, candidate, served, inputs))
+        rows = ensemble.compare(*served)
+        keys = {key[-MAX_KEY_LENGTH:]: count for key, count in ensemble.disagreeing_rows.most_common(_REPORTED_KEYS)}
+        ensemble.disagreeing_rows.clear()
+        sums = AnalysisSums(
+            rows=rows, members=members, failed_rows=failed, differences=differences, disagreeing_rows=keys
+        )
         self._timed_rows += len(served[0][0])
         if self._timed_rows < _TIMING_ROWS or not self._seconds.all():
             return sums
@@ -162,3 +206,24 @@ class VersionComparator:
         self._timed_rows, self._seconds = 0, np.zeros(2)
         timing = Share(total=1, passed=int(slowdown <= self._max_slowdown))
         return sums.model_copy(update={"timings": timing, "log_slowdown": math.log(slowdown)})
+
+    def _measure_differences(
+        self, current: MirrorResult, candidate: MirrorResult, served: Sequence[Outputs], inputs: Sequence[int]
+    ) -> list[Difference]:
+        rows = self._select_new_rows(inputs) if inputs else range(len(served[0][0]))
+        if current.is_postprocessed:
+            differences = self._result_meter.compare(served[0], served[1], rows, current.repeated)
+        else:
+            differences = self._row_meter.compare(served[0], served[1], rows)
+        if not differences:
+            return []
+        for name in sorted(self._members.keys() & current.members.keys() & candidate.members.keys()):
+            differences += self._members[name].measure_differences(current.members[name], candidate.members[name])
+        return differences
+
+    def _select_new_rows(self, inputs: Sequence[int]) -> list[int]:
+        if len(self._seen_inputs) > _MAX_REMEMBERED_ROWS:
+            self._seen_inputs.clear()
+        rows = {digest: row for row, digest in enumerate(inputs) if digest not in self._seen_inputs}
+        self._seen_inputs.update(rows)
+        return list(rows.values())

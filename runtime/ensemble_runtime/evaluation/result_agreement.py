@@ -91,6 +91,8 @@ class ResultComparator:
         self._sampled_records = 0
         self._sampled_bytes = 0
         self._scales: dict[Path, _Scale] | None = None
+        self.disagreeing_paths: set[Path] = set()
+        """Those of the last record."""
 
     def set_scales(self, sample: Iterable[Leaves]) -> None:
         """Take the scales from other records, so that `compare` counts every record."""
@@ -107,10 +109,11 @@ class ResultComparator:
         if self._scales is None and (floats or self._sampled_records):
             self._add_to_sample(floats)
             return Share()
-        if expected.keys() != actual.keys():
-            return Share(total=1)
-        agrees = all(self._is_close(path, expected[path], actual[path]) for path in expected)
-        return Share(total=1, passed=int(agrees))
+        self.disagreeing_paths = expected.keys() ^ actual.keys()
+        for path in expected.keys() & actual.keys():
+            if not self._is_close(path, expected[path], actual[path]):
+                self.disagreeing_paths.add(path)
+        return Share(total=1, passed=int(not self.disagreeing_paths))
 
     def _add_to_sample(self, floats: Leaves) -> None:
         self._sampled_records += 1

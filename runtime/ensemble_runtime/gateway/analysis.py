@@ -9,6 +9,7 @@ import asyncio
 import logging
 import random
 import time
+import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -56,14 +57,17 @@ async def time_versions(
 
 
 async def _time(run: Callable[[], Awaitable[MirrorResult | _Failure]]) -> MirrorResult | _Failure:
-    """Repeat a short run, and keep each member's shorter time."""
+    """Repeat a short run, or one of the user's code, and keep each member's shorter time."""
     result = await run()
-    if not isinstance(result, MirrorResult) or sum(result.seconds.values()) >= _SHORT_SECONDS:
+    if not isinstance(result, MirrorResult):
+        return result
+    if sum(result.seconds.values()) >= _SHORT_SECONDS and not result.is_postprocessed:
         return result
     again = await run()
     if not isinstance(again, MirrorResult):
         return again
-    return replace(result, seconds={name: min(x, again.seconds[name]) for name, x in result.seconds.items()})
+    seconds = {name: min(first, again.seconds.get(name, first)) for name, first in result.seconds.items()}
+    return replace(again, seconds=seconds, repeated=result.combined)
 
 
 class Mirror(ABC):
@@ -111,8 +115,10 @@ class Mirror(ABC):
         """One failure decides the analysis."""
         return bool(self._table.read(self.key).failed_rows)
 
-    async def _record(self, current: MirrorResult, candidate: MirrorResult) -> None:
-        self._table.add(self._gateway, self.key, await asyncio.to_thread(self._comparator.compare, current, candidate))
+    async def _record(self, current: MirrorResult, candidate: MirrorResult, inputs: Iterable[int]) -> None:
+        """`inputs` yields a hash for each row. It runs in a thread, because rows may be large."""
+        sums = await asyncio.to_thread(lambda: self._comparator.compare(current, candidate, list(inputs)))
+        self._table.add(self._gateway, self.key, sums)
 
     def _check_members(self, rows: int, missing: Mapping[str, str], suspects: Iterable[str]) -> None:
         """Fail the candidate if one of the suspects is missing through its own fault."""
@@ -175,7 +181,7 @@ class RowMirror(Mirror):
         if (longest := max(candidate.seconds.values())) > self._pipelines[1].timeout > max(current.seconds.values()):
             self._fail(len(rows), f"a batch took {longest:.1f} s, which is longer than timeoutMs")
         started = time.perf_counter()
-        await self._record(current, candidate)
+        await self._record(current, candidate, (zlib.crc32(b"".join(row)) for row in rows))
         self._seconds += time.perf_counter() - started
 
     async def _lease(self, pipeline: VersionedPipeline, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:

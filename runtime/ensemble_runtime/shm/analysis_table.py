@@ -8,7 +8,9 @@ from collections.abc import Sequence
 from ensemble_runtime.config.analysis import AnalysisSums, pool
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
-_BYTES_PER_MEMBER, _BASE_BYTES = 160, 1024
+_BYTES_PER_MEMBER = 160
+_BASE_BYTES = 2**20
+"""Enough for all differences with the longest keys. Only the pages that are written take memory."""
 
 
 class AnalysisTable:
@@ -38,7 +40,7 @@ class AnalysisTable:
 
     def add(self, gateway: int, key: str, sums: AnalysisSums) -> None:
         """Add to a gateway's sums of the analysis `key`. Two buffers alternate, so that no reader sees half a write."""
-        text = f"{key} {pool([self._read(gateway, key), sums]).model_dump_json()}"
+        text = f"{key} {pool([self._read(gateway, key), sums]).model_dump_json(exclude_defaults=True)}"
         self._sums[gateway][(self._writes[gateway] + 1) % 2].set(text)
         self._writes[gateway] += 1
 

@@ -132,18 +132,20 @@ class SharedText:
     """A short message in the arena: a length, then UTF-8."""
 
     def __init__(self, area: memoryview) -> None:
-        self._area = area
+        length_bytes = 2 if len(area) <= 2**16 else 4
+        self._length = area[:length_bytes]
+        self._text = area[length_bytes:]
 
     def set(self, message: str) -> None:
         """Write the message, truncated to fit."""
-        data = message.encode("utf-8", "replace")[: len(self._area) - 2]
-        self._area[2 : 2 + len(data)] = data
-        self._area[:2] = len(data).to_bytes(2, "little")
+        data = message.encode("utf-8", "replace")[: len(self._text)]
+        self._text[: len(data)] = data
+        self._length[:] = len(data).to_bytes(len(self._length), "little")
 
     def get(self) -> str:
         """Read the message."""
-        size = int.from_bytes(self._area[:2], "little")
-        return bytes(self._area[2 : 2 + size]).decode("utf-8", "replace")
+        size = int.from_bytes(self._length, "little")
+        return bytes(self._text[:size]).decode("utf-8", "replace")
 
 
 @dataclass(frozen=True, slots=True)

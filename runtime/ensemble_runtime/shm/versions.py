@@ -76,7 +76,7 @@ class Versions:
         """Identifies the sums of the analysis, which are reset when it changes. It is empty without an analysis."""
         if self.pending is None or self.analysis is None:
             return ""
-        return f"{self.pending.number}/{self.analysis.tolerance}/{self.analysis.max_slowdown}"
+        return f"{self.pending.number}/{self.analysis.row_tolerance}/{self.analysis.max_slowdown}"
 
     @property
     def live(self) -> dict[int, LiveVersion]:

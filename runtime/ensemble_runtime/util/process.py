@@ -95,3 +95,11 @@ def crash_hint(code: int) -> str:
         ": a library crashed in native code; export the model again in another precision or format, or install another "
         "version of that library"
     )
+
+
+def read_run_delay() -> int:
+    """Return the nanoseconds for which this thread has waited for a core, or 0 if the kernel does not count them."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1])
+    except (OSError, IndexError):
+        return 0

@@ -57,6 +57,7 @@ from ensemble_runtime.shm.rings import (
     view_packed_rows,
 )
 from ensemble_runtime.shm.versions import Versions
+from ensemble_runtime.util.process import read_run_delay
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.instances import CellModel, ModelInstance, list_members
 from ensemble_runtime.workers.non_finite import can_return_non_finite
@@ -252,12 +253,15 @@ class Worker:
         words = self._consumer.words(count)
         for times in self._times:
             times.taken(words)
+        is_mirrored = count == 1 and words[SLOT] + 1 in self._arena.analysis.slots
+        delay_before = read_run_delay() if is_mirrored else 0
         entries = self._compute_all(count, words)
+        delay = read_run_delay() - delay_before if is_mirrored else 0
         spent = time.monotonic_ns() - started
         # Before the report, which wakes other processes that may preempt this one and search for an idle cell.
         self._arena.batch_started[self.cell] = 0
         self._arena.idle[self._process] = 1
-        self._report(self._consumer, count, words, entries, spent)
+        self._report(self._consumer, count, words, entries, spent, delay)
 
     def _compute_all(self, count: int, words: list[int]) -> Entries | None:
         """Compute the in-flight batch; return its entries with a code each, or None if all rows succeeded."""
@@ -285,14 +289,17 @@ class Worker:
         return entries
 
     def _report(
-        self, consumer: QueueConsumer, count: int, words: list[int], entries: Entries | None, spent: int
+        self, consumer: QueueConsumer, count: int, words: list[int], entries: Entries | None, spent: int, delay: int = 0
     ) -> None:
-        """Report a batch that took `spent` nanoseconds; `entries` have a code each, or are None if all succeeded."""
+        """Report a batch that took `spent` nanoseconds; `entries` have a code each, or are None if all succeeded.
+
+        `delay` is the part of that time in which other processes had the core. An analysis does not count it.
+        """
         for times in self._times:
             times.done(words, spent)
         rows, own = sum(words[ROW_COUNT::WORDS]), spent // len(self._cells)
         if count == 1 and any(self._arena.analysis.slots):
-            self._arena.analysis.record_time(words[SLOT], self._members, own)
+            self._arena.analysis.record_time(words[SLOT], self._members, max(1, own - delay // len(self._cells)))
         for counters in self._counters:
             counters[BATCHES] += 1
             counters[ROWS] += rows

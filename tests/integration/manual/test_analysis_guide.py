@@ -27,5 +27,5 @@ def test_watch_rejects_swapped_labels_and_promotes_a_retraining(reader: Reader) 
     retrain_iris(reader)
     send_flowers_until(reader, lambda: "revision 3 is serving" in reader.server.text)
 
-    assert "below minAgreement" in reader.server.text
+    assert "differs by" in reader.server.text
     reader.show(watch, reader.server.text, keep=r"^revision 2[\s\S]*")

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import re
+import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -35,6 +40,20 @@ class Project(WatchedFolder):
 
     def find_serving_version(self) -> str:
         return self._trainings.identify(self.predict()["predictions"])
+
+    def is_predicting(self) -> bool:
+        try:
+            return bool(self.predict())
+        except HTTPError as error:
+            error.close()
+            assert error.code in (503, 504)
+            return False
+
+    def list_workers(self) -> list[int]:
+        """Return the pids of the transform workers and the prediction processes."""
+        with urlopen(f"{self.url}/metrics") as response:
+            lines = re.findall(r"ensemble_process_resident_bytes{(.*(?:transform-|@).*)}", response.read().decode())
+        return [int(re.findall(r'pid="(\d+)"', labels)[0]) for labels in lines]
 
     def read_base_value(self) -> float:
         response = read_json(f"{self.url}/v1/models/price:explain", {"instances": self._trainings.records[:1]})
@@ -82,7 +101,9 @@ def test_three_retrainings_go_live_and_a_wrong_sign_does_not(tmp_path: Path) -> 
             processes, memory = measure_server(process.pid)
 
             project.publish("2-sign", rollout=ANALYSIS)
-            project.expect("revision 2 is rejected: the agreement is below", "revision 1 keeps serving")
+            project.expect(
+                "revision 2 is rejected: the agreement is below", "'price' differs", "revision 1 keeps serving"
+            )
             project.publish("2", rollout=ANALYSIS)
             project.expect("revision 3: all checks passed", "revision 3 is serving")
             assert project.find_serving_version() == "2"
@@ -97,6 +118,24 @@ def test_three_retrainings_go_live_and_a_wrong_sign_does_not(tmp_path: Path) -> 
     assert set(versions) <= {"1", "2", "3", "4"}
     assert "process ended" not in project.log.read_text()
     assert "unverified" not in project.log.read_text()
+
+
+def test_serving_version_restarts_and_is_tuned_after_its_files_are_overwritten(tmp_path: Path) -> None:
+    project = Project(tmp_path, ["1", "2"])
+    project.publish("1")
+    with project.serve():
+        project.expect("revision 1 is serving")
+        project.publish("2", rollout={"analysis": {"timeoutSeconds": 1}})
+        project.expect("revision 2 is rejected")
+        wait_for(lambda: not project.read_update("price").get("tuning"), "tuned engines", 300)
+        workers = project.list_workers()
+        assert len(workers) >= 2
+        for pid in workers:
+            with suppress(ProcessLookupError):  # those of the rejected version exit by themselves
+                os.kill(pid, signal.SIGKILL)
+        wait_for(project.is_predicting, "restarted workers", 120)
+        assert project.find_serving_version() == "1"
+    assert "overwritten" not in project.log.read_text()
 
 
 @pytest.mark.slow

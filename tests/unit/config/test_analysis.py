@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Share, judge, pool
+from ensemble_runtime.config.differences import Difference, Measure
 
 RUNS = 4000
 LOOKS = np.arange(10, 3001, 10)
@@ -86,3 +87,20 @@ def test_pooled_sums_give_the_figures_of_all_pods() -> None:
     verdict = judge(Analysis(), pooled)
     assert (verdict.rows, verdict.agreement, verdict.slowdown) == (400, 0.975, 2.0)
     assert verdict.agreement_lower_bound < 0.975 < verdict.agreement_upper_bound
+
+
+def test_one_limit_of_the_user_brings_back_the_released_defaults_of_the_others() -> None:
+    close = Difference(key="y", measure=Measure.FLOATS, rows=2000, varying_rows=2000, paired=1, squares=1, unpaired=10)
+    sums = AnalysisSums(rows=share(1850, 2000), members={"a": share(900, 2000)}, differences=(close,))
+    assert judge(Analysis(), sums).reason == "ChecksPassed"
+    assert "below minAgreement 0.95" in judge(Analysis(tolerance=0.2), sums).message
+    assert "below minMemberAgreement 0.5" in judge(Analysis(min_agreement=0.8), sums).message
+    assert judge(Analysis(min_member_agreement=0.6), sums).reason == "LowMemberAgreement"
+    assert Analysis(min_agreement=0.8).row_tolerance == 0.1
+    # An earlier runtime reports no differences.
+    assert judge(Analysis(), sums.model_copy(update={"differences": None})).reason == "LowAgreement"
+
+
+def test_first_slow_batches_reject_nothing() -> None:
+    verdict = judge(Analysis(max_slowdown=1.2), AnalysisSums(timings=share(0, 12), log_slowdown=12))
+    assert verdict.outcome is Outcome.UNDECIDED

@@ -6,6 +6,7 @@ import pytest
 
 from ensemble_runtime.config import MAX_MEMBERS
 from ensemble_runtime.config.analysis import AnalysisSums, Share
+from ensemble_runtime.config.differences import MAX_DIFFERENCES, MAX_KEY_LENGTH, Difference, Measure
 from ensemble_runtime.shm.analysis_table import AnalysisTable
 
 
@@ -24,3 +25,12 @@ def test_sums_of_all_gateways_are_added_for_one_analysis_only() -> None:
     assert table.read("new").rows == Share(total=6, passed=2)
     table.add(0, "new", sums)
     assert table.read("new").rows == Share(total=9, passed=3)
+
+
+def test_table_holds_the_most_differences_with_the_longest_keys() -> None:
+    table = AnalysisTable(members=1, gateways=1)
+    sums = dict.fromkeys(("paired", "squares", "shift", "unpaired", "noise"), 1e30 / 3)
+    longest = Difference(key="\x01" * MAX_KEY_LENGTH, measure=Measure.PRESENCE, member="m" * 63, rows=10**9, **sums)
+    differences = tuple(longest.model_copy(update={"label": label}) for label in range(MAX_DIFFERENCES))
+    table.add(0, "key", AnalysisSums(differences=differences))
+    assert table.read("key").differences == differences

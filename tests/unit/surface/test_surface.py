@@ -11,6 +11,10 @@ from ensemble_runtime import errors
 from support.surface import PLANNER, SNAPSHOTS, import_promise, list_promises, surface
 
 LOWER, UPPER = ("minimum", "exclusiveMinimum", "minItems"), ("maximum", "exclusiveMaximum", "maxLength", "maxItems")
+CONDITIONAL_DEFAULTS = {
+    f"InferenceEnsemble.spec.rollout.analysis.{field}" for field in ("minAgreement", "minMemberAgreement", "tolerance")
+}
+"""Since 0.8.0, these defaults apply only beside a limit that the user has set; see `config/test_analysis.py`."""
 
 
 def describe_break(old: dict[str, Any], new: dict[str, Any]) -> str | None:
@@ -57,7 +61,10 @@ def test_released_surface_is_not_removed_or_narrowed(snapshot: Path) -> None:
     for line in snapshot.read_text().splitlines():
         kind, name, promise = line.split("\t")
         current = import_promise(kind, name) if name.startswith(PLANNER) else now.get((kind, name))
-        fault = "is gone" if current is None else describe_break(json.loads(promise), current)
+        released = json.loads(promise)
+        if name in CONDITIONAL_DEFAULTS:
+            released.pop("default", None)
+        fault = "is gone" if current is None else describe_break(released, current)
         if fault:
             faults.append(f"{kind} {name} {fault}")
     assert not faults, "\n".join(faults)

@@ -2507,18 +2507,19 @@ spec:
                         minimum: 1
                         type: integer
                       minAgreement:
-                        default: 0.95
-                        description: Minimum share of rows on which the ensemble's outputs with and without the change agree.
+                        description: 'Minimum share of rows on which the ensemble''s outputs with and without the change agree.
+                          This field or `tolerance` replaces the default check, which allows the differences of a refit. With
+                          only `tolerance`: 0.95.'
                         exclusiveMaximum: true
                         exclusiveMinimum: true
                         maximum: 1
                         minimum: 0
                         type: number
                       minMemberAgreement:
-                        default: 0.5
-                        description: Minimum share of rows on which a changed member roughly agrees with its previous model.
-                          It detects a broken member whose weight is too small to change the ensemble's output. 0 disables
-                          the check.
+                        description: 'Minimum share of rows on which a changed member roughly agrees with its previous model.
+                          It detects a broken member whose weight is too small to change the ensemble''s output. 0 disables
+                          the check. Default: 0.5 with `minAgreement` or `tolerance`, and otherwise only an unrelated member
+                          fails.'
                         exclusiveMaximum: true
                         maximum: 1
                         minimum: 0
@@ -2531,10 +2532,9 @@ spec:
                         minimum: 0
                         type: number
                       tolerance:
-                        default: 0.1
                         description: 'The difference up to which a row agrees: in standard deviations for values, in cosine
                           distance for embeddings, and as a share of the labels, foreground or boxes of a row. A single class
-                          must be equal.'
+                          must be equal. With only `minAgreement`: 0.1.'
                         exclusiveMaximum: true
                         maximum: 1
                         minimum: 0
@@ -2555,6 +2555,14 @@ spec:
                         maximum: 2592000
                         minimum: 1
                         type: integer
+                      ignoredKeys:
+                        description: Keys of the results, as a rejection names them, that the default check leaves out with
+                          all that they contain.
+                        maxItems: 64
+                        type: array
+                        items:
+                          maxLength: 96
+                          type: string
               service:
                 description: Type and annotations of the Service in a cluster. Changing them restarts no pod.
                 type: object

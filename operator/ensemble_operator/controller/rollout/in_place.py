@@ -229,6 +229,8 @@ class _UpdateBuilder:
     def _annotate(self, candidate: str = "", analysis: Analysis | None = None) -> dict[str, labels.Labels]:
         """Return the annotations that give the pods the effective version, and offer the ready ones a candidate."""
         version = self.decision.rollout.version or ""
+        if analysis is not None:  # only the verdict needs this field, which a runtime before 0.8.0 rejects
+            analysis = analysis.model_copy(update={"ignored_keys": None})
         without_candidate = self.all_pods
         if candidate:
             without_candidate = {name: pod for name, pod in self.all_pods.items() if name not in self.pods}
@@ -274,7 +276,7 @@ class _UpdateBuilder:
         state, command, analysis = candidate.state, self.record.command, candidate.analysis
         version = hash_version(candidate.spec, candidate.digests)
         if analysis is not None:  # the pods' sums depend on these two settings
-            version = VersionId(f"{version}.{hash_json([analysis.tolerance, analysis.max_slowdown], 4)}")
+            version = VersionId(f"{version}.{hash_json([analysis.row_tolerance, analysis.max_slowdown], 4)}")
         if state.version != version:
             state = state.update(version=version, phase=RolloutPhase.LOADING, method=IN_PLACE, verdict=None)
         if command == f"{PROMOTE}:{state.id}":  # a new ID marks the command as done

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -51,6 +52,13 @@ def needs_whole_requests(versions: Versions) -> bool:
         return True
     returns_files = any(spec.is_file for spec in config.request_signature.outputs)
     return any(transform.runs_code for transform in options) and not returns_files
+
+
+def _hash_item(item: Item) -> int:
+    digest = 0
+    for data in item.inputs:
+        digest = zlib.crc32(repr(data.tolist()).encode() if data.dtype == object else data.tobytes(), digest)
+    return digest
 
 
 class _FirstRows:
@@ -142,7 +150,7 @@ class ItemMirror(Mirror):
         if isinstance(current, Outcome):
             return
         if isinstance(candidate, MirrorResult):
-            await self._record(current, candidate)
+            await self._record(current, candidate, map(_hash_item, items))
         elif candidate.verdict in _TRANSFORM_ERRORS:
             self._fail(len(items), candidate.message)
         elif candidate.verdict is not Verdict.TIMED_OUT:
