@@ -222,8 +222,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         conditions.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
     if view.observed.drifted:
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
-    if view.observed.has_stopped_merging:
-        conditions.append(Condition(ConditionType.MERGING_STOPPED, "True", "RowsInteract", _MERGING_MESSAGE))
+    conditions += _list_merging_conditions(view.observed)
     conditions += _scaling_condition(view, before)
     conditions += _avoidance_condition(view.decision)
     ensemble, decision = view.ensemble, view.decision
@@ -354,6 +353,12 @@ def _avoidance_condition(decision: Decision) -> list[Condition]:
 def _list_avoided_nodes(decision: Decision) -> list[dict[str, str]]:
     suspects = decision.placement.suspect_nodes
     return [{"node": node, "reason": reason.value} for node, reason in suspects.items()][:MAX_AVOIDED_NODES]
+
+
+def _list_merging_conditions(observed: RuntimeStats) -> list[Condition]:
+    if not observed.has_stopped_merging:
+        return []
+    return [Condition(ConditionType.MERGING_STOPPED, "True", "RowsInteract", _MERGING_MESSAGE)]
 
 
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
