@@ -321,6 +321,10 @@ bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of re
 bench-simulated: $(DEV_READY) ## Measured and predicted throughput on simulated GPUs
 	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
+.PHONY: bench-member-loop
+bench-member-loop: $(DEV_READY) ## A saved function that calls twelve members in a loop on simulated GPUs, compared with a rule (needs wrk)
+	$(BIN)/python -m benchmarks.serving.member_loop $(ARGS)
+
 .PHONY: bench-more-devices bench-imagenet
 bench-more-devices: $(DEV_READY) ## Scans, photos and rows with and without simulated devices that are up to 1,000 times slower
 	$(BIN)/python -m benchmarks.planner.more_devices $(ARGS)

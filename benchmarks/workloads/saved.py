@@ -1,6 +1,6 @@
 """Ensembles from `ensemblectl.save`, compared with the same functions and models behind mosec.
 
-`ONLY=NAME` selects one ensemble: photos, folds, blend or stack.
+`ONLY=NAME` selects one ensemble: photos, predict-photos, folds, blend or stack.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
 
@@ -30,6 +31,8 @@ COLUMNS = 40
 SAMPLE_ROWS = 200
 FOREST_TREES = 200
 HEADER = ("ensemble", *records.HEADER[2:])
+PHOTOS = [{"photo": Path(str(files("sklearn.datasets.images") / name))} for name in ("china.jpg", "flower.jpg")]
+PHOTO_REQUEST = Target("", {"Content-Type": "image/jpeg"}, PHOTOS[0]["photo"].read_bytes())
 
 
 @dataclass(frozen=True)
@@ -58,12 +61,17 @@ class Workload:
 
 def save_photos(folder: Path) -> Saved:
     """Save ResNet-18 and ResNet-50 with flips."""
-    photos = [Path(str(files("sklearn.datasets.images") / name)) for name in ("china.jpg", "flower.jpg")]
     members = {name: (network, functions.flip_photo) for name, network in functions.load_networks().items()}
-    sample = [{"photo": photo} for photo in photos]
-    report = ensemblectl.save(folder / "photos", members, functions.blend_photo, data=sample, verify=False)
-    requests = Target("", {"Content-Type": "image/jpeg"}, photos[0].read_bytes())
-    return Saved(report.manifest, "/v1/models/photos:predict", requests, {})
+    report = ensemblectl.save(folder / "photos", members, functions.blend_photo, data=PHOTOS, verify=False)
+    return Saved(report.manifest, "/v1/models/photos:predict", PHOTO_REQUEST, {})
+
+
+def save_photo_function(folder: Path) -> Saved:
+    """Save the same networks with the one function that calls them."""
+    networks = functions.load_networks()
+    predict = partial(functions.classify_photo, networks)
+    report = ensemblectl.save(folder / "photos", networks, predict=predict, data=PHOTOS, verify=False)
+    return Saved(report.manifest, "/v1/models/photos:predict", PHOTO_REQUEST, {"UNCHANGED": "true"})
 
 
 def save_boosters(
@@ -111,6 +119,7 @@ def save_stack(folder: Path) -> Saved:
 
 WORKLOADS = (
     Workload("photos", save_photos, connections=8, peer_batches=(2, 4), time_factor=5),
+    Workload("predict-photos", save_photo_function, connections=8, peer_batches=(1,), time_factor=5),
     Workload("folds", save_folds, connections=64, peer_batches=(32, 64), time_factor=1),
     Workload("blend", save_blend, connections=64, peer_batches=(32, 64), time_factor=1),
     Workload("stack", save_stack, connections=64, peer_batches=(32, 64), time_factor=1),
@@ -171,14 +180,15 @@ def measure_saved(effort: Effort) -> Report:
     only = os.environ.get("ONLY")
     workloads = [workload for workload in WORKLOADS if not only or workload.name == only]
     if not workloads:
-        raise RuntimeError(f"ONLY: got {only!r}, expected photos, folds, blend or stack")
+        raise RuntimeError(f"ONLY: got {only!r}, expected photos, predict-photos, folds, blend or stack")
     rows = []
     with install_mosec() as installation:
         for workload in workloads:
             rows += measure_workload(workload, installation, effort)
     method = (
         "`photos` is timm's pretrained ResNet-18 and ResNet-50 in FP32. An OpenCV function resizes a JPEG of 640 x 427 "
-        "pixels and adds its mirror image, and a second function averages the probabilities. `blend` is the 15 tree "
+        "pixels and adds its mirror image, and a second function averages the probabilities. "
+        "`predict-photos` does all that in one function, which both servers get unchanged. `blend` is the 15 tree "
         "models of records.py, between three lines of pandas and a function that averages them. `folds` is their five "
         "LightGBM models, after a function that fills and clips a number and casts 8 columns of strings to categories. "
         f"`stack` is a ColumnTransformer before a stack of {FOREST_TREES} forest trees, histogram boosting and a "

@@ -38,6 +38,16 @@ def blend_photo(outputs: Mapping[str, np.ndarray], item: Mapping[str, Any]) -> n
     return (exponentials / exponentials.sum(axis=1, keepdims=True)).mean(axis=0)
 
 
+def classify_photo(networks: Mapping[str, Any], item: Mapping[str, Any]) -> np.ndarray:
+    """Return the same probabilities from one function, which calls the networks itself."""
+    import torch
+
+    flips = torch.from_numpy(flip_photo(item))
+    with torch.no_grad():
+        logits = torch.cat([network(flips) for network in networks.values()])
+    return logits.softmax(dim=1).mean(dim=0).numpy()
+
+
 def load_booster(path: Path) -> Any:
     """Return a fold of records_models.py as its library's object."""
     if path.suffix == ".txt":

@@ -62,9 +62,24 @@ class Photos(Worker):
         return results
 
 
+class UnchangedPhotos(Photos):
+    """One function computes each photo, so there is nothing to batch. The variable UNCHANGED selects it."""
+
+    def deserialize(self, data: bytes) -> bytes:
+        """Return the photo of a request."""
+        return data
+
+    def forward(self, data: bytes) -> np.ndarray:
+        """Return the probabilities for one photo."""
+        with tempfile.NamedTemporaryFile(suffix=".jpg") as file:
+            Path(file.name).write_bytes(data)
+            return functions.classify_photo(self._networks, {"photo": Path(file.name)})
+
+
 if __name__ == "__main__":
     server = Server()
-    worker = Records if "MODELS" in os.environ else Photos
+    photos = UnchangedPhotos if "UNCHANGED" in os.environ else Photos
+    worker = Records if "MODELS" in os.environ else photos
     batching = {"max_batch_size": int(os.environ["BATCH"]), "max_wait_time": BATCH_WAIT_MS}
     server.append_worker(worker, num=int(os.environ["PROCESSES"]), timeout=60, route="/predict", **batching)
     server.run()
