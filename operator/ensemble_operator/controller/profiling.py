@@ -262,8 +262,7 @@ class ProfilingManager:
         if not profiles:
             (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
             return []
-        has_failed = pod.ended is not None and pod.ended.exit_code != 0
-        if is_background and has_failed:  # the rest of the profile is requested again
+        if is_background and not _has_succeeded(pod):  # the rest of the profile is requested again
             self._postpone(pod_key, "the pod ended before the profile was complete", now)
         else:
             self.backoff.reset(pod_key)
@@ -295,8 +294,7 @@ def _complete_result(profile: Profile, pod: ManagedPod, request: ProfilingReques
         member = next(member for member in request.ensemble.spec.members if member.name == missing.member)
         is_supported = request.runtime is None or request.runtime.release >= FIRST_RELEASE_WITH_LAYERS
         were_layers_requested = member.can_share_layers and is_supported
-    has_succeeded = pod.ended is not None and pod.ended.exit_code == 0
-    given = replace(profile, points=missing.known, has_no_layers=were_layers_requested and has_succeeded)
+    given = replace(profile, points=missing.known, has_no_layers=were_layers_requested and _has_succeeded(pod))
     return merge_profiles(given, profile)
 
 
@@ -309,6 +307,10 @@ def _list_moved_pods(waiting: Iterable[ProfilingRequest]) -> set[ObjectKey]:
             if has_other_devices or missing.must_leave:
                 moved.add((request.record.namespace, missing.pod))
     return moved
+
+
+def _has_succeeded(pod: ManagedPod) -> bool:
+    return pod.ended is not None and pod.ended.exit_code == 0
 
 
 def _has_started(pod: ManagedPod) -> bool:

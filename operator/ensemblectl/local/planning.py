@@ -31,7 +31,7 @@ from ensemble_operator.manifests.shared_layers import has_sharing_candidates
 from ensemble_operator.manifests.transforms import find_transform_profile, format_transform_name
 from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
-from ensemble_operator.profiles.table import InterferenceKey, ProfileTable, parse_model_profiles
+from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles
 from ensemble_runtime.commands.profiling import PairsRequest
 from ensemble_runtime.commands.table import INTERFERENCE, SERVE
 from ensemble_runtime.config import DeviceKind, Member
@@ -270,9 +270,7 @@ def _profile_devices(
     provisional = tuple(want for want in wanted if quick and want.partition is None and not cached_only.get(*want.key))
     estimates = quick_store.load(want.key for want in provisional)
     estimates = _drop_unfused_tabular_estimates(spec, digests, physical, estimates)
-    # A quick profile ends early, so it is complete if it has the smallest batch size of every member.
-    smallest = estimates.missing(replace(want, batch_sizes=(min(want.batch_sizes),)) for want in needed)
-    unestimated = [want for want in provisional if want.key in {each.key for each in smallest}]
+    unestimated = _list_unestimated(provisional, needed, estimates)
     quick_requests = add_missing_parts(spec, digests, physical, unestimated, estimates, may_share=may_share)
     wanted = tuple(want for want in wanted if want not in provisional)
     unknown = {want.digest for want in (*wanted, *unestimated) if want.batch_sizes}
@@ -283,6 +281,15 @@ def _profile_devices(
     profiles = estimates.merge(cached).merge(measured).merge(stated)
     prepared = PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
     return replace(prepared, has_synthetic_profiles=bool(unknown) and sample is None)
+
+
+def _list_unestimated(
+    provisional: Sequence[ProfileRequest], needed: Sequence[ProfileRequest], estimates: ProfileTable
+) -> list[ProfileRequest]:
+    """Return the provisional requests without a quick profile. One ends early, so it needs only the smallest sizes."""
+    smallest = estimates.missing(replace(want, batch_sizes=(min(want.batch_sizes),)) for want in needed)
+    keys = {want.key for want in smallest}
+    return [want for want in provisional if want.key in keys]
 
 
 def _drop_unfused_tabular_estimates(

@@ -210,8 +210,7 @@ class Profiler:
         spec, member = self.spec, self._find_member(want)
         device = next(device for device in self.devices if device.type == want.device_type)
         peers = [other for other in self.devices if other.cores and other.node == device.node and not quick]
-        # A full profile always gets layers, for the folds that may be added later.
-        needs_layers = want.needs_layers if want.known else not quick or may_share_layers(spec, member)
+        needs_layers = self._needs_layers(want, quick=quick)
         lacks_only_costs = bool(want.known) and not want.needs_layers
         request = {
             "members": [to_runtime_member(self._find_member(each), each.digest) for each in group],
@@ -233,6 +232,12 @@ class Profiler:
                 file.flush()
                 request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
             yield from run_runtime_command(PROFILE, parse_request(PROFILE.request, request))
+
+    def _needs_layers(self, want: ProfileRequest, *, quick: bool) -> bool:
+        """Return whether to measure layers. A new full profile has them for the folds that may be added later."""
+        if want.known:
+            return want.needs_layers
+        return not quick or may_share_layers(self.spec, self._find_member(want))
 
     def _measure_partitioned(self, member: MemberSpec, want: ProfileRequest) -> Iterator[Profile]:
         """Yield single-point profiles of a member that is partitioned across two devices."""
