@@ -758,6 +758,10 @@ spec:
                       description: For an input, accept infinite values in its Float columns. `init` and `save` set it if
                         every member does.
                       type: boolean
+                    spareColumns:
+                      description: For an input that a saved function fills, its last columns may be unused, and a tabular
+                        model reads only the first ones. `save` sets it, so that a retraining can add features in place.
+                      type: boolean
                     paddingOf:
                       description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
                         and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.
@@ -1076,6 +1080,10 @@ spec:
                     allowInfinity:
                       description: For an input, accept infinite values in its Float columns. `init` and `save` set it if
                         every member does.
+                      type: boolean
+                    spareColumns:
+                      description: For an input that a saved function fills, its last columns may be unused, and a tabular
+                        model reads only the first ones. `save` sets it, so that a retraining can add features in place.
                       type: boolean
                     paddingOf:
                       description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right

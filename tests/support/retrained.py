@@ -1,4 +1,4 @@
-"""Runs the job in `retraining.py`, and tells the responses of its versions apart."""
+"""Runs the training jobs beside it, and tells the responses of their versions apart."""
 
 from __future__ import annotations
 
@@ -15,6 +15,18 @@ import yaml
 from support.main_job import run
 
 _MANIFEST = "ensemble.yaml"
+BROKEN_WEEK = 3
+
+
+def train_week(folder: Path, name: str, week: int, **spec: Any) -> str:
+    """Run `weekly_training.py` in a new process, and return the report of `save`."""
+    script = Path(__file__).with_name("weekly_training.py")
+    return run(sys.executable, "-P", script, folder, name, str(week), json.dumps(spec)).stdout
+
+
+def read_week(folder: Path, week: int) -> dict[str, Any]:
+    """Return the `records` that clients send, and their `scores` under one week's models."""
+    return json.loads((folder / f"{week}.json").read_text())
 
 
 class Trainings:

@@ -83,6 +83,10 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.outputs.encoding": 7,
     "members.engines.pin=*nested*": 7,
     "members.engines.disable=*nested*": 7,
+    "inputs.spareColumns": 8,
+    "outputs.spareColumns": 8,
+    "transforms.options.inputs.spareColumns": 8,
+    "transforms.options.outputs.spareColumns": 8,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -32,6 +32,7 @@ from ensemblectl.saving.columns import (
 )
 from ensemblectl.saving.definition import Definition, Kind, Model, make_unique
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.matrices import describe_matrix
 from ensemblectl.saving.plain import Flat, is_table
 from ensemblectl.saving.row_sizes import VariableAxes
 from ensemblectl.saving.writers.tabular import list_category_columns
@@ -75,7 +76,10 @@ def describe_arguments(definition: Definition, function: int, results: Sequence[
         values = [flat.leaves[index] for flat in results]
         form = find_form(values[0])
         assert form is not None
-        if is_table(values[0]):
+        matrix = describe_matrix(definition, function, prefix + name, values)
+        if matrix is not None:
+            leaves.append(matrix)
+        elif is_table(values[0]):
             stem = prefix if len(results[0].leaves) == 1 else f"{prefix}{name}."
             leaves.append(Leaf(form=form, columns=_describe_table(place, stem, values, definition, function)))
         else:
@@ -166,6 +170,9 @@ def declare_arguments(
     """
     specs = []
     for leaf in layout.leaves:
+        if leaf.matrix is not None:
+            specs += _declare_matrix(leaf, leaf.matrix.capacity, rows)
+            continue
         tables = group_by_tensor(leaf.columns)
         for name in leaf.tensors:
             arrays = [tensors[name] for tensors in rows]
@@ -184,6 +191,15 @@ def declare_arguments(
                 fields["examples"] = _choose_examples(arrays, fields["datatype"])
             specs.append(TensorSpec(**fields, **declare_infinity(arrays)))
     return specs
+
+
+def _declare_matrix(leaf: Leaf, capacity: int, rows: Sequence[Tensors]) -> Iterator[TensorSpec]:
+    *indices, name = leaf.tensors
+    fields: dict[str, Any] = {"shape": (capacity,), "spare_columns": True}
+    if indices:
+        yield TensorSpec(name=indices[0], datatype=Datatype.INT32, **fields)
+    datatype, _ = find_datatype(name, [np.zeros(0, leaf.dtype)])
+    yield TensorSpec(name=name, datatype=datatype, **fields, **declare_infinity([tensors[name] for tensors in rows]))
 
 
 def declare_serialized(name: str, arrays: Sequence[Array]) -> TensorSpec:

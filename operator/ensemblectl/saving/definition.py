@@ -6,7 +6,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
@@ -126,6 +126,8 @@ class Definition:
     """Whether functions that are written for batches get DataFrames of one row. `is_batched` is then False."""
     keeps_types: bool = False
     """See `Call.keeps_types`."""
+    earlier_widths: Mapping[str, int] = field(default_factory=dict)
+    """Those of the inputs with spare columns in the folder that is saved over."""
 
     @property
     def takes_frames(self) -> bool:

@@ -59,6 +59,9 @@ def is_padded(among_others: Flat, alone: Flat) -> bool:
 
 
 def _is_same_leaf(one: Any, other: Any) -> bool:
+    if find_form(one) is Form.SPARSE and find_form(other) is Form.SPARSE and one.shape == other.shape:
+        entries = ((one != 0) + (other != 0)).nonzero()
+        return not len(entries[0]) or _is_same_array(np.ravel(one.tocsr()[entries]), np.ravel(other.tocsr()[entries]))
     if find_form(one) is not Form.FRAME or find_form(other) is not Form.FRAME:
         return _is_same_array(to_array(one), to_array(other))
     if list(one.columns) != list(other.columns):

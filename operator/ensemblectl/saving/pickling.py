@@ -261,7 +261,7 @@ def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:
     for leaf in (leaf for value in values for leaf in value.leaves):
         if any("pyarrow" in column.dtype for column in leaf.columns):
             yield "pyarrow"
-        if leaf.columns:
+        if leaf.columns or leaf.form is Form.FRAME:
             yield "pandas"
         elif leaf.form is Form.TORCH:
             yield "torch"

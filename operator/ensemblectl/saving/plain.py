@@ -25,6 +25,8 @@ from ensemblectl.saving.prober import Prober
 from ensemblectl.saving.records.plain_results import Result
 from ensemblectl.saving.sample import Sample
 
+_SPARSE_ROW_VALUES = 8192
+
 
 @dataclass(frozen=True)
 class Flat:
@@ -104,8 +106,8 @@ class Run:
 
 
 def _measure_bytes(leaf: Any) -> int:
-    if find_form(leaf) is Form.SPARSE:  # it travels as a dense array
-        return int(np.prod(leaf.shape) * leaf.dtype.itemsize)
+    if find_form(leaf) is Form.SPARSE:  # it travels in rows of a fixed size
+        return int(leaf.shape[0] * min(leaf.shape[-1], _SPARSE_ROW_VALUES) * leaf.dtype.itemsize + leaf.data.nbytes)
     if find_form(leaf) is Form.FRAME:
         return int(leaf.size) * np.dtype(np.float64).itemsize
     return getattr(leaf, "nbytes", 0)

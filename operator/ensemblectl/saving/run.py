@@ -46,6 +46,7 @@ from ensemblectl.saving.folder import FUNCTIONS, GENERATED, MANIFEST, MEMBERS, S
 from ensemblectl.saving.gpu_settings import list_gpu_members
 from ensemblectl.saving.independence import check_repeatable, check_rows_independent, extend_categories
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
+from ensemblectl.saving.matrices import describe_entry_limits
 from ensemblectl.saving.null_words import add_literal_values
 from ensemblectl.saving.nulls import choose_nulls
 from ensemblectl.saving.pickling import pickle_objects
@@ -65,7 +66,7 @@ from ensemblectl.saving.settings.edits import Tree
 from ensemblectl.saving.settings.merge import merge_settings
 from ensemblectl.saving.signature import Signature, derive_signature
 from ensemblectl.saving.storing import store_member
-from ensemblectl.saving.succession import find_restart_cause
+from ensemblectl.saving.succession import find_restart_cause, read_widths
 from ensemblectl.saving.unbatched.limits import describe_serialized_limits, list_serialized_tensors
 from ensemblectl.saving.user_state import preserve_user_state
 from ensemblectl.saving.writers.acceleration import describe_acceleration
@@ -141,7 +142,7 @@ def save(
     data = data if any(have_functions) else split_array(data)
     sample, record = read_sample(data, _MAX_BATCHED_RECORDS, needs_tensors=not all(have_functions))
     definition = read_definition(members, last_function, record, is_batched=batched)
-    definition = replace(definition, has_postprocess=postprocess is not None)
+    definition = replace(definition, has_postprocess=postprocess is not None, earlier_widths=read_widths(destination))
     weighting = None if combine is not None else read_weighting(rule, weights, list(members))
 
     with (
@@ -445,6 +446,7 @@ def _list_limits(signature: Signature) -> list[str]:
         names = [spec.name for spec in signature.inputs if not spec.fixed and spec.max_length == limit]
         if not set(names) <= explained:
             warnings.append(f"{format_names(names)}: a member's input may be up to {limit:,} long; see `maxLength`")
+    warnings += describe_entry_limits(signature.layout)
     columns = signature.layout.record.columns
     closed = [str(each.name) for each in columns if each.categories is not None and not each.extends_categories]
     if closed and signature.layout.takes_frames:

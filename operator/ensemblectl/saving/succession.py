@@ -28,6 +28,13 @@ def read_spec(folder: Path, draft: Path | None = None) -> EnsembleSpec | None:
         return None
 
 
+def read_widths(folder: Path) -> dict[str, int]:
+    """Return the width of each input that has spare columns in a folder."""
+    spec = read_spec(folder)
+    inputs = () if spec is None else spec.inputs
+    return {tensor.name: tensor.shape[-1] for tensor in inputs if tensor.spare_columns and tensor.shape}
+
+
 def find_restart_cause(folder: Path, draft: Path, warnings: list[str]) -> str | None:
     """Return the value of `SaveReport.restart_cause`, and warn of the changes that clients would notice."""
     earlier = read_spec(folder)

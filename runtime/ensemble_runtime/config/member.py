@@ -236,6 +236,10 @@ class TensorSpec(Schema):
     allow_infinity: bool | None = optional(
         "For an input, accept infinite values in its Float columns. `init` and `save` set it if every member does."
     )
+    spare_columns: bool | None = optional(
+        "For an input that a saved function fills, its last columns may be unused, and a tabular model reads only the "
+        "first ones. `save` sets it, so that a retraining can add features in place."
+    )
     padding_of: TensorName | None = optional(
         "For an INT32 input of shape [4], the image input whose padding it holds: left, top, right and bottom. Each "
         "member's boxes and masks are then cropped to the photo before they are combined. `Letterbox` fills it."

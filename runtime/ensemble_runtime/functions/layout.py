@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from ensemble_runtime.tables.frame_columns import Column
 
 Scalar = None | bool | int | float | str
+SPARSE_SUFFIXES = (".indices", ".values")
 CLASSES_KEY = "classes"
 """The entry of an archive's pickled objects that holds `Structure.classes`."""
 
@@ -51,6 +52,17 @@ class Form(StrEnum):
     BYTES = "bytes"
 
 
+class Matrix(_Stored):
+    """Features whose number may change with a retraining; see `functions.matrices`."""
+
+    width: int
+    capacity: int
+    """The width of its tensors."""
+    is_sparse: bool = False
+    names: tuple[str | int, ...] = ()
+    """The columns of a DataFrame."""
+
+
 class Leaf(_Stored):
     """An array, a table or a file."""
 
@@ -61,10 +73,13 @@ class Leaf(_Stored):
     columns: tuple[Column, ...] = ()
     suffix: str = ""
     """For a path: the suffix of the temporary file."""
+    matrix: Matrix | None = Field(None, exclude_if=not_)
 
     @property
     def tensors(self) -> tuple[str, ...]:
         """The names of all its tensors."""
+        if self.matrix is not None and self.matrix.is_sparse:
+            return tuple(self.tensor + suffix for suffix in SPARSE_SUFFIXES)
         return tuple(dict.fromkeys(column.tensor for column in self.columns)) or (self.tensor,)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ensemble_runtime.functions.layout import Form, Leaf, Value
+from ensemble_runtime.functions.matrices import check_columns, decode_matrix, encode_matrix
 from ensemble_runtime.functions.structures import find_form, rebuild, to_array
 from ensemble_runtime.tables.blocks import decode_frame, encode_frame
 from ensemble_runtime.transforms.base import Array, Tensors
@@ -23,15 +24,14 @@ def encode_leaves(layout: Value, leaves: Sequence[Any]) -> dict[str, Array]:
     """
     tensors = {}
     for leaf, value in zip(layout.leaves, leaves, strict=True):
+        if leaf.matrix is not None:
+            tensors |= encode_matrix(leaf, leaf.matrix, value)
+            continue
         if not leaf.columns:
             tensors[leaf.tensor] = to_array(value)
             continue
         frame = value.to_frame(leaf.columns[0].name) if leaf.form is Form.SERIES else value
-        expected = [column.name for column in leaf.columns]
-        found = list(getattr(frame, "columns", ()))
-        if found != expected:
-            changed = ", ".join(map(str, set(found).symmetric_difference(expected))) or "their order"
-            raise TypeError(f"got other columns than for the sample ({changed})")
+        check_columns(frame, tuple(column.name for column in leaf.columns))
         tensors |= encode_frame(leaf.columns, frame)
     return tensors
 
@@ -43,6 +43,8 @@ def decode_value(layout: Value, tensors: Tensors) -> Any:
 
 def decode_leaf(leaf: Leaf, tensors: Tensors) -> Any:
     """Return an array or a table from its tensors, as a copy."""
+    if leaf.matrix is not None:
+        return decode_matrix(leaf, leaf.matrix, tensors)
     if leaf.columns:
         frame = decode_frame(leaf.columns, tensors)
         return frame.iloc[:, 0] if leaf.form is Form.SERIES else frame

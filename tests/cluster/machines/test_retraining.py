@@ -6,11 +6,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from ensemble_operator.manifests import labels
 from support.main_job import Workspace
-from support.retrained import Trainings
+from support.retrained import Trainings, read_week, train_week
 from support.stores import RunningStore
 from support.testbed import images
 from support.testbed.cluster import Cluster
@@ -18,6 +19,8 @@ from support.testbed.machines import Machines
 from support.testbed.pushed import Pushed, Release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+
+RECORDS = 128
 
 
 @pytest.fixture
@@ -78,3 +81,27 @@ def test_good_version_is_promoted_and_bad_one_rejected_in_the_same_pod(
         with price.send_load(trainings.records, [good, first]):
             price.deploy(first, trainings.records)
         assert list_containers(price) == containers
+
+
+@pytest.mark.usefixtures("custom_code")
+def test_week_with_new_words_passes_the_default_analysis_in_the_same_pod(
+    cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
+) -> None:
+    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path / "messages")
+    with Pushed(cluster, room, "messages", workspace) as messages:
+
+        def push(week: int) -> Release:
+            train_week(tmp_path, "messages", week)
+            scores = read_week(tmp_path, week)["scores"][:RECORDS]
+            manifest = messages.push(bucket, "--image", images.RUNTIME)
+            return Release(manifest, lambda results: np.allclose([result["score"] for result in results], scores))
+
+        first, second = map(push, (0, 1))
+        records = read_week(tmp_path, 0)["records"][:RECORDS]
+        messages.deploy(first, records)
+        containers = list_containers(messages)
+        with messages.send_load(records, [first, second]):
+            messages.deploy(second, records)
+        rollout = messages.space.status("messages")["rollout"]
+        assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
+        assert list_containers(messages) == containers

@@ -46,7 +46,7 @@ def test_texts_through_a_sparse_matrix_and_a_pipeline(tmp_path):
     }
     sample = pd.DataFrame({"review": REVIEWS})
     report = ensemblectl.save(tmp_path / "reviews", members, data=sample, batched=True, verify=False)
-    assert (report.formats["linear"], report.formats["trees"]) == ("SKLearn", "Python")
+    assert (report.formats["linear"], report.formats["trees"]) == ("Python", "Python")  # they get the sparse matrix
 
     unseen = pd.DataFrame({"review": NEW_REVIEWS})
     with Ensemble.load(report.manifest) as ensemble:

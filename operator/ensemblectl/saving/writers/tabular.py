@@ -51,6 +51,20 @@ def list_features(model: Any) -> Sequence[Feature]:
     return ()
 
 
+def has_dense_trees(model: Model) -> bool:
+    """Return whether a model has trees for the kernel, which read a sparse matrix as they do a dense one."""
+    with suppress(Exception):  # the model will become a Python member
+        if model.kind is Kind.TABULAR and not _has_xgboost(model.model):
+            estimator = _describe(model.model)
+            return estimator.read_forest is not None or estimator.nested_forests is not None
+    return False
+
+
+def _has_xgboost(model: Any) -> bool:
+    # Without the dot, LightGBM's parameter `xgboost_dart_mode` would match.
+    return b"xgboost." in pickle_estimator(model).content
+
+
 def list_category_columns(model: Any) -> set[str | int]:
     """Return the columns whose strings a model looks up or ignores, as opposed to free texts."""
     names: set[str | int] = set()
@@ -72,10 +86,13 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
     layout = task.layout
     if layout.arguments.structure.kind != "leaf" or layout.runs_alone:
         raise UnsuitableError("only a model that takes one table, and nothing else, has an engine")
+    matrix = layout.arguments.leaves[0].matrix
+    if matrix is not None and matrix.is_sparse:
+        raise UnsuitableError("its features stay a sparse matrix, which its own library reads")
     model = task.model.model
     library = _get_library(model)
     # XGBoost takes the zeros of a sparse matrix for missing values, also within another library's estimator.
-    if layout.arguments.leaves[0].form is Form.SPARSE and b"xgboost" in pickle_estimator(model).content:
+    if layout.arguments.leaves[0].form is Form.SPARSE and _has_xgboost(model):
         raise UnsuitableError("XGBoost reads a sparse matrix differently from a dense one")
     missing = getattr(model, "missing", None)
     # The libraries' own formats outlive their versions, but XGBoost's lacks the value that stands for a missing one.

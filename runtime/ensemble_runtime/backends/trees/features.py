@@ -490,6 +490,8 @@ def _match_features(
         ModelInvalidError: Columns are missing, or their order is ambiguous.
     """
     columns = list_columns(inputs)
+    if len(inputs) == 1 and inputs[0].spare_columns and 0 < len(features) <= len(columns):
+        return list(zip(features, columns, strict=False))
     by_name = {column.name: column for column in columns if column.name}
     if member.columns and set(member.columns) == by_name.keys() and len(by_name) == len(columns):
         columns = [by_name[name] for name in member.columns]
