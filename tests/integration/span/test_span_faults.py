@@ -9,7 +9,9 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import numpy as np
@@ -124,6 +126,56 @@ def test_shard_process_death_fails_no_request(role: str, start: Any, configs: An
         os.kill(shard.pid(role), signal.SIGKILL)
         wait_for_more(head, answers, 40)
     assert {status for _, status, _ in answers} == {200}
+
+
+@contextmanager
+def proxy_with_faults(port: int, faults: list[str]) -> Iterator[int]:
+    """Yield the port of a proxy to a shard. While there are faults, each request gets the next: "close" or "503"."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            fault = faults.pop(0) if faults else None
+            if fault == "close":
+                self.close_connection = True
+            elif fault == "503":
+                self.wfile.write(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 2\r\n\r\n{}")
+            else:
+                self.forward(body)
+
+        def forward(self, body: bytes) -> None:
+            with closing(HTTPConnection("127.0.0.1", port)) as connection:
+                connection.request("POST", self.path, body, dict(self.headers))
+                response = connection.getresponse()
+                self.send_response_only(response.status)
+                for name, value in response.getheaders():
+                    self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(response.read())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.05,)).start()
+        try:
+            yield proxy.server_port
+        finally:
+            proxy.shutdown()
+
+
+def test_503_during_a_reconnection_is_retried_until_the_timeout(start: Any, configs: Any, shard: Any) -> None:
+    faults: list[str] = []
+    with proxy_with_faults(shard.port, faults) as port:
+        head = start(configs.head(port, serving={"timeoutMs": 5000})).ready()
+        assert head.infer(ROWS)[0] == 200  # all connections are open now
+
+        faults += ["close", "503", "503", "503"]
+        assert head.infer(ROWS)[0] == 200
+        assert not faults
+
+        faults += ["close", *["503"] * 10_000]
+        assert head.infer(ROWS)[0] in (500, 504)
+        head.until(lambda: "shard unreachable" in head.log)
 
 
 def test_head_survives_death_of_remote_process(start: Any, configs: Any) -> None:

@@ -5,7 +5,8 @@ can be in flight, each in its own cells' in-flight logs. Members that run only o
 inputs travel once; so are the members of a fused group.
 
 A batch whose connection is lost is retried once on a new one. If that fails, the shard's members fail immediately until
-it is back, so that no request waits for a node that may never return.
+it is back, so that no request waits for a node that may never return. A shard that responds to the new connection
+with status 503 is not lost: it is overloaded or restarts a process, so the batch is retried until the request timeout.
 """
 
 from __future__ import annotations
@@ -148,6 +149,8 @@ class _Connection:
     """Jobs of the batch; the first has been sent."""
     retried: bool = False
     """Whether the first job is being retried after a lost connection."""
+    is_confirmed: bool = False
+    """Whether the shard has sent anything but status 503 on this link."""
     since: float = 0.0
     """Time at which the batch was taken."""
     retry_at: float = 0.0
@@ -282,6 +285,11 @@ class RemoteProcess:
         if reply.status == _UNAVAILABLE and time.monotonic() - connection.since < self._timeout:
             connection.retry_at = time.monotonic() + _OVERLOAD_RETRY_SECONDS
             return
+        if reply.status == _UNAVAILABLE and not connection.is_confirmed:
+            connection.retried = True
+            self._handle_disconnect(connection, f"unavailable for {self._timeout:g} s")
+            return
+        connection.is_confirmed = True
         job = connection.jobs.popleft()
         try:
             self._store(connection, job, self._requests.decode_response(job, reply))
@@ -353,14 +361,14 @@ class RemoteProcess:
                 return
         self._backoff = _MIN_BACKOFF
 
-    def _connect(self, connection: _Connection) -> bool:
+    def _connect(self, connection: _Connection, *, accepts_unavailable: bool = False) -> bool:
         """Open a connection and verify the shard with a warm-up request; return whether that succeeded."""
         link = None
         try:
             link = ShardConnection(
                 self._remote.url, read_authorization(self._remote.token_file), SHARD_INFER_PATH, _WARM_UP_SECONDS
             )
-            self._warm_up(link)
+            connection.is_confirmed = self._warm_up(link, accepts_unavailable=accepts_unavailable)
             link.set_timeout(self._timeout)
         except (ConnectionLostError, InvalidResponseError, ManifestError) as error:
             if link is not None:
@@ -372,16 +380,19 @@ class RemoteProcess:
         self._set_state(connection, "")
         return True
 
-    def _warm_up(self, link: ShardConnection) -> None:
-        """Send one synthetic row to all members."""
+    def _warm_up(self, link: ShardConnection, *, accepts_unavailable: bool) -> bool:
+        """Send one synthetic row to all members, and return whether the shard has computed it."""
         json, rows = self._requests.sample(self._members)
         link.send(json, rows)
         reply = link.receive()
         if reply.status == _UNAVAILABLE:  # overloaded, or still loading its models
             self._grace_ends = time.monotonic() + self._grace
+            if accepts_unavailable:
+                return False
         response = self._requests.read(self._members, None, 1, reply)
         if response.missing:
             raise ConnectionLostError("; ".join(f"{member} {reason}" for member, reason in response.missing.items()))
+        return True
 
     def _set_state(self, connection: _Connection, error: str) -> None:
         """Write the state of a connection's cells."""
@@ -408,7 +419,7 @@ class RemoteProcess:
         assert connection.link is not None
         connection.link.close()
         connection.link = None
-        connected = self._connect(connection)
+        connected = self._connect(connection, accepts_unavailable=connection.is_confirmed)
         if connection.jobs or not connected:  # a shard closes idle connections, which is not a loss
             self._counters[LOST_CONNECTIONS] += 1
         if connected and not (connection.jobs and connection.retried):
