@@ -117,6 +117,18 @@ def test_who_may_preempt_and_how(namespace, spec, evict):
     assert decisions["victim"].placement.plans and not decisions["urgent"].placement.plans
 
 
+def test_spec_priority_does_not_protect_against_the_priority_class_of_another_tenant():
+    cluster = Cluster(node("x"))
+    cluster.add("victim", priority=10**9)
+    cluster.run()
+    cluster.add("urgent", "m", **HIGH)
+
+    nomination = cluster.decide()["urgent"].shortage.nomination
+
+    assert nomination is not None
+    assert [victim.ensemble for victim in nomination.victims] == ["n/victim"]
+
+
 def test_new_revision_that_needs_more_gpus_nominates_a_victim():
     cluster = Cluster(with_memory(node("x", gpus=2), 128), memory_mib=30_000)
     cluster.add("victim")
