@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 from rich.console import Group, RenderableType
 
-from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
+from ensemble_runtime.config import Cascade, DeviceKind, Precision, RuntimeConfig, SameAnswer
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 from ensemblectl.evaluate.rendering import format_score, get_metric_title
 from ensemblectl.messages import format_duration, format_names
 from ensemblectl.optimize.report import CandidateReport, MemberReport, OptimizationReport, VariantReport
 from ensemblectl.reports.html import ACCENT, MUTED, PRIMARY, chart, html_page, table
 from ensemblectl.reports.terminal import titled_table
+from ensemblectl.tuning.search_scope import explain_invalid_cascade
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -223,7 +223,12 @@ def _describe_cpu_gain(config: RuntimeConfig) -> str | None:
     names = [name for name in list_accelerated_precisions() if can_quantize or name != "INT8"]
     if names and _has_network(config):
         return f"on this CPU, neural networks run up to {4 if 'INT8' in names else 2} times as fast in {names[-1]}"
-    can_skip_members = len(config.members) > 1 and rule_traits(config.combination.rule).combines
-    if config.combination.cascade is None and can_skip_members:
+    if _can_add_cascade(config):
         return "most rows may need only some of the members"
     return "matrix multiplications may be faster in INT8" if can_quantize else None
+
+
+def _can_add_cascade(config: RuntimeConfig) -> bool:
+    if len(config.members) == 1 or config.combination.cascade is not None:
+        return False
+    return explain_invalid_cascade(config, Cascade(same_answer=SameAnswer.ALWAYS)) is None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.config import Cascade, SameAnswer
+from ensemble_runtime.config import Cascade, RuntimeConfig, SameAnswer
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.features import CASCADE, explain_exclusion
 from ensemble_runtime.config.rules import rule_traits
@@ -58,7 +58,7 @@ def _explain_fixed_cascade(spec: EnsembleSpec) -> str:
     return explain_invalid_cascade(spec, Cascade(same_answer=SameAnswer.ALWAYS)) or ""
 
 
-def explain_invalid_cascade(spec: EnsembleSpec, cascade: Cascade) -> str | None:
+def explain_invalid_cascade(spec: EnsembleSpec | RuntimeConfig, cascade: Cascade) -> str | None:
     """Return the first validation error that this cascade would cause in the spec, apart from missing thresholds."""
     if conflict := explain_exclusion(spec, CASCADE):
         return conflict

@@ -174,3 +174,22 @@ def test_hint_appears_only_if_a_gain_is_possible(
     }
     hint = suggest_optimization(RuntimeConfig.model_validate(config | TENSORS))
     assert hint is None if hinted is None else hint is not None and hinted in hint and "\n" not in hint
+
+
+@pytest.mark.parametrize(
+    ("kind", "rule", "is_hinted"),
+    [("MultiClass", "SoftVote", True), ("Regression", "Mean", False), ("Embedding", "Mean", False)],
+)
+def test_cascade_is_hinted_only_where_it_is_valid(kind: str, rule: str, is_hinted: bool) -> None:
+    config = {
+        "name": "test",
+        "members": [{"name": name, "model": MODEL | {"format": "LightGBM"}} for name in "ab"],
+        "inputs": [{"name": "x", "datatype": "FP32", "shape": [4]}],
+        "outputs": [{"name": "y", "datatype": "FP32", "shape": [3], "kind": kind}],
+        "combination": {"rule": rule},
+        "devices": [{"name": "cpu", "kind": "CPU", "type": "cpu-1", "memoryBytes": 1}],
+        "cells": [{"device": "cpu", "member": name, "batchSize": 8} for name in "ab"],
+        "predictedRowsPerSecond": 10,
+    }
+    hint = suggest_optimization(RuntimeConfig.model_validate(config))
+    assert ("some of the members" in (hint or "")) == is_hinted
