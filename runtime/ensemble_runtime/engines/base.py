@@ -152,6 +152,10 @@ class Engine(ABC, Generic[TargetT, ResultT]):
             Exception: Any error of the underlying library. `autotune` logs it and skips the engine.
         """
 
+    def explain_unavailable(self, target: TargetT) -> str | None:
+        """If the engine does not apply, but the user could change that, return `cause; remedy` for a warning."""
+        return None
+
     def tolerance(self, target: TargetT) -> float | None:
         """Return the allowed relative error of the outputs, or None for the default of the member's precision."""
         return None

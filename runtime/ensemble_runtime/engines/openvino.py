@@ -59,6 +59,13 @@ def is_installed() -> bool:
     return find_spec("openvino") is not None
 
 
+def explain_missing_openvino() -> str | None:
+    """Return the cause and the remedy if OpenVINO is not installed."""
+    if is_installed():
+        return None
+    return f"OpenVINO, which runs many networks faster on CPUs, is not installed; {suggest_extras('openvino')}"
+
+
 @cache
 def _core() -> Any:
     return import_openvino().Core()
@@ -86,12 +93,19 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
     precisions: tuple[Precision, ...] = (Precision.FP32, Precision.FP32_STRICT, *_HALF_TYPES)
 
     def applies(self, target: ModelTarget) -> bool:
+        return self._suits_model(target) and is_installed()
+
+    def explain_unavailable(self, target: ModelTarget) -> str | None:
+        # The loader warns about a member that does not get its reduced precision.
+        return explain_missing_openvino() if target.member.precision.full and self._suits_model(target) else None
+
+    def _suits_model(self, target: ModelTarget) -> bool:
         member = target.member
         if not self.supports(target.model) or member.precision not in self.precisions or member.dropout:
             return False
         is_worth_trying = target.file_bytes >= SMALL_MODEL_BYTES or read_attributes(target.model).ignores_precision
         has_text = any(spec.text for spec in (*target.inputs, *target.outputs))
-        return (is_worth_trying or member.is_engine_pinned(self.name)) and not has_text and is_installed()
+        return (is_worth_trying or member.is_engine_pinned(self.name)) and not has_text
 
     def supports(self, model: Model) -> bool:
         """Return whether `build` can get an ONNX graph of a reference model."""

@@ -32,6 +32,7 @@ from ensemble_runtime.util.registry import Registry
 logger = logging.getLogger(__name__)
 
 ENGINES: Registry[type[Engine[Any, Any]]] = Registry("ensembles.engines")
+UNAVAILABLE_MESSAGE = "member '%s': runs without engine '%s': %s"
 
 _VERIFIED_SHAPES = ((1, 8), (3, 5), (3, 5), (2, 8))
 """Batch sizes and variable lengths. One repeats, because JIT compilers specialize on the second call of a shape."""
@@ -55,9 +56,14 @@ def find_candidates(member: Member, model: Model, kind: str, target: object) -> 
     prefix = f"{read_attributes(model).framework}.{kind}."
     engines = []
     for name in ENGINES.list_names():
+        if not name.startswith(prefix) or not member.allows_engine(name):
+            continue
         try:
-            if name.startswith(prefix) and member.allows_engine(name) and (engine := load_engine(name)).applies(target):
+            engine = load_engine(name)
+            if engine.applies(target):
                 engines.append(engine)
+            elif reason := engine.explain_unavailable(target):
+                logger.warning(UNAVAILABLE_MESSAGE, member.name, name, reason)
         except Exception as error:  # a broken plug-in or a missing library must not prevent serving
             logger.warning("engine '%s' is unavailable: %s", name, summarize_error(error))
     candidates = [engine.bind(target) for engine in sorted(engines, key=lambda engine: (engine.priority, engine.name))]

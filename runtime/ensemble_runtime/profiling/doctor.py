@@ -9,6 +9,7 @@ import platform
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
@@ -25,7 +26,7 @@ from ensemble_runtime.config.gpu_support import (
 )
 from ensemble_runtime.devices import binding, discovery, resources
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
-from ensemble_runtime.util.installation import suggest_extras
+from ensemble_runtime.util.installation import suggest_extras, suggest_packages
 from ensemble_runtime.util.process import describe_exit
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ _MIN_SHARED_BYTES = 256 * _MIB
 _PROBE_SECONDS = 300
 _MODULES = {"onnx": "onnxruntime", "torch": "torch"}
 _PACKAGES = ("numpy", "onnx", "onnxruntime", "onnxruntime-gpu", "torch", "nvidia-cudnn-cu12", "nvidia-cudnn-cu13")
+_ENGINE_PACKAGES = {"numba": "tree models", "openvino": "many networks"}
+"""The models that each package accelerates. Its extra has the same name."""
 _VARIABLES = ("CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "LD_LIBRARY_PATH")
 _PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
 _PCI_DISPLAY_CLASS, _PCI_ACCELERATOR_CLASS = "0x03", "0x12"
@@ -56,6 +59,8 @@ def check_machine(shared_bytes: int = 0, root: Path = Path("/")) -> Iterator[Fin
     memory = resources.available_memory() // _MIB
     yield Finding("platform", "ok", f"{system}, {len(discovery.usable_cores())} cores, {memory} MiB available")
     yield _check_packages()
+    yield from _check_engine_packages()
+    yield from _check_pyarrow()
     if variables := [f"{name}={os.environ[name]}" for name in _VARIABLES if name in os.environ]:
         yield Finding("environment", "ok", " ".join(variables))
     yield _check_shared_memory(root / "dev/shm", shared_bytes)
@@ -79,6 +84,24 @@ def _check_packages() -> Finding:
         detail += "; the two ONNX Runtimes overwrite each other's files"
         return Finding("libraries", "warning", detail, format_install_command(GpuPlatform(), "onnx"))
     return Finding("libraries", "ok", detail)
+
+
+def _check_engine_packages() -> Iterator[Finding]:
+    for name, models in _ENGINE_PACKAGES.items():
+        if find_spec(name) is None:
+            detail = f"not installed, so {models} lack their fastest engine on CPUs"
+            yield Finding(name, "warning", detail, suggest_extras(name))
+
+
+def _check_pyarrow() -> Iterator[Finding]:
+    """Import pyarrow, whose releases do not declare which NumPy they need."""
+    if find_spec("pyarrow") is None:
+        return
+    try:
+        import_module("pyarrow")
+    except ImportError as error:
+        requirement = "pyarrow<21" if version("numpy").startswith("1.") else "pyarrow>=17"
+        yield Finding("pyarrow", "warning", f"Parquet does not work: {error}", suggest_packages(requirement))
 
 
 def _check_shared_memory(folder: Path, needed: int) -> Finding:

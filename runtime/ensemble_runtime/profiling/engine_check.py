@@ -19,7 +19,7 @@ from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding, get_framewo
 from ensemble_runtime.config.member import Engines
 from ensemble_runtime.devices import binding
 from ensemble_runtime.engines.autotune import UNVERIFIED
-from ensemble_runtime.engines.registry import ENGINES
+from ensemble_runtime.engines.registry import ENGINES, UNAVAILABLE_MESSAGE
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.cache import FetchedModel, fetch_member, verified_path, verified_prepare_path
@@ -116,6 +116,9 @@ def _run_trial(check: str, engine: str, load: Callable[[TuningCache], None]) -> 
         return Finding(check, "skipped", "does not apply to this model")
     record = trial.rejections[-1]
     detail = record.getMessage().rpartition(f"'{engine}'")[2].lstrip(": ")
+    if record.msg == UNAVAILABLE_MESSAGE:
+        cause, _, remedy = detail.partition("; ")
+        return Finding(check, "warning", cause, remedy)
     if detail == UNVERIFIED:
         return Finding(check, "warning", detail, "none is needed: the slower reference model serves")
     if record.levelno >= logging.WARNING:

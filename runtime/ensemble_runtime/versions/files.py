@@ -21,6 +21,7 @@ from ensemble_runtime.versions.pins import (
     select_required,
     to_versions,
 )
+from ensemble_runtime.versions.xgboost_files import UBJSON_VERSION
 
 _MAX_CHUNKS = 4096
 _OVERLAP_BYTES = 512
@@ -37,8 +38,6 @@ _PICKLED_SKLEARN = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 _SKOPS_SKLEARN = re.compile(rb'"_sklearn_version":\s*\{[^{}]{0,400}"content":\s*"\\"([\w.]+)', re.DOTALL)
-_PICKLED_XGBOOST = re.compile(rb"\x07version\[#L\0{7}\x03i(.)i(.)i(.)\}", re.DOTALL)
-"""The last entry of a booster in UBJSON: an array of three small integers."""
 _PICKLED_CODE = b"cloudpickle.cloudpickle"
 
 
@@ -76,6 +75,6 @@ def _search_versions(content: bytes) -> dict[str, str]:
     versions = {}
     if match := _PICKLED_SKLEARN.search(content) or _SKOPS_SKLEARN.search(content):
         versions[SCIKIT_LEARN] = match[1].decode()
-    if match := _PICKLED_XGBOOST.search(content):
+    if match := UBJSON_VERSION.search(content):
         versions[XGBOOST] = ".".join(str(ord(number)) for number in match.groups())
     return versions

@@ -71,6 +71,11 @@ def parse_release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:3]))
 
 
+def format_release(release: tuple[int, ...]) -> str:
+    """Return a release as a version, such as `3.5.0`."""
+    return ".".join(map(str, release))
+
+
 def select_required(pins: Pins) -> Pins:
     """Return the pins of one model that must be installed exactly. It also works with other versions of the rest."""
     required = set(_UNSTABLE_PICKLES)

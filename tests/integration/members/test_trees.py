@@ -6,6 +6,7 @@ import json
 import logging
 import pickle
 import re
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from ensemble_runtime.engines.trees.nodes import ThresholdBenchmark
 from ensemble_runtime.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.profiling import doctor, engine_check
 from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
 from support.trees import make_inputs, make_table, make_target, predict, save, train
 
@@ -75,6 +77,7 @@ def check_model(model: Any, path: Path, table: pd.DataFrame, engines: tuple[str,
         ("XGBoost", 3, {"objective": "multi:softmax"}, ENGINES),
         ("XGBoost", 0, {"objective": "count:poisson", "num_parallel_tree": 2, "gamma": 1}, ENGINES),
         ("XGBoost", 0, {"booster": "dart", "rate_drop": 0.5}, ENGINES),
+        ("XGBoost", 0, {"objective": "reg:quantileerror", "quantile_alpha": [0.45, 0.5, 0.55]}, ENGINES),
         ("LightGBM", 2, {"sigmoid": 0.5}, ENGINES),
         ("LightGBM", 3, {}, ENGINES),
         ("LightGBM", 3, {"objective": "multiclassova"}, ENGINES),
@@ -156,6 +159,31 @@ def test_xgboost_reports_categories_that_its_file_garbles(tmp_path):
     table = TABLE.assign(city=TABLE["city"].cat.rename_categories({"Bern": "Zürich"}))
     signature = read_signature(save(train("XGBoost", table), tmp_path), "XGBoost")
     assert [feature.name for feature in signature.inputs[0].features if feature.is_damaged] == ["city"]
+
+
+def test_xgboost_file_with_an_unknown_layout_is_not_corrupt(tmp_path, monkeypatch):
+    model = train("XGBoost", NUMERIC)
+    numeric, categorical = save(model, tmp_path), save(train("XGBoost", TABLE), tmp_path, "categorical.json")
+    monkeypatch.setattr("xgboost.__version__", "9.0.0")
+    monkeypatch.setattr("xgboost.Booster.save_raw", lambda *_: b'{"renamed": {}}')
+
+    check_model(model, numeric, NUMERIC, ())
+    assert "unknown layout" in " ".join(read_signature(categorical, "XGBoost").notes)
+
+
+def test_server_and_doctor_name_the_missing_numba(tmp_path, monkeypatch, caplog):
+    target = open_target(save(train("LightGBM", NUMERIC), tmp_path), make_inputs(NUMERIC)[0], 2)
+    monkeypatch.setitem(sys.modules, "numba", None)
+    caplog.set_level(logging.INFO, "ensemble_runtime.engines")  # restores the level that a trial sets
+
+    def load(cache):
+        load_member(target.member, target.path, target.inputs, target.outputs, target.device, cache=cache)
+
+    finding = engine_check._run_trial("check", "trees.cpu.numba", load)
+
+    assert finding.status == "warning" and "needs numba" in finding.detail and "pip install" in finding.remedy
+    assert sum(record.levelno == logging.WARNING for record in caplog.records) == 1
+    assert ("numba", "warning") in [(finding.check, finding.status) for finding in doctor.check_machine()]
 
 
 def test_lightgbm_finds_the_column_of_an_ordered_category_or_rejects_the_file(tmp_path):

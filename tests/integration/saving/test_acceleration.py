@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import sys
+
 import numpy as np
 import pandas as pd
 from lightgbm import LGBMRegressor
@@ -54,3 +57,15 @@ def test_members_without_engines_are_reported(tmp_path):
 
     assert list(report.acceleration) == list(members)
     assert [name for name, text in report.acceleration.items() if not text.startswith("not accelerated")] == ["trees"]
+
+
+def test_missing_engines_are_reported_with_their_remedies(tmp_path, monkeypatch):
+    models = {"trees": make_booster(), "forest": RandomForestRegressor(10, random_state=0)}
+    members = {name: model.fit(NUMBERS, PRICES) for name, model in models.items()}
+    monkeypatch.setitem(sys.modules, "numba", None)
+    monkeypatch.setattr("ensemble_runtime.backends.trees.sklearn._NEWEST_FORESTS", (1, 4))
+
+    report = ensemblectl.save(tmp_path / "price", members, data=NUMBERS, verify=False)
+
+    assert re.match(r"lacks an engine.*numba; .*pip install", report.acceleration["trees"])
+    assert re.match(r"not accelerated.*scikit-learn 1.3 to 1.4.*upgrade", report.acceleration["forest"])

@@ -23,8 +23,8 @@ from ensemblectl.cli.commands import push
 from ensemblectl.cli.main import app
 from ensemblectl.push.images import context as contexts
 from ensemblectl.push.images.context import extract_shared_context, hash_context, write_context
-from ensemblectl.push.images.needs import read_data_file, read_image_versions
-from ensemblectl.push.images.packages import COMMON_EXTRAS
+from ensemblectl.push.images.needs import collect_needs, read_data_file, read_image_versions
+from ensemblectl.push.images.packages import COMMON_EXTRAS, choose_versions
 from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
 from support.doc_examples import ROOT
 from support.main_job import run
@@ -95,6 +95,33 @@ def test_version_in_the_file_stops_the_push_before_the_upload(tmp_path: Path, mo
 def test_unsuitable_image_is_rejected(tmp_path: Path, models: list[Any], destination: str, message: str) -> None:
     with pytest.raises(ModelInvalidError, match=message):
         pin_environment(*write_manifest(tmp_path, *models), destination, ImageOptions(), {}, dry_run=False)
+
+
+@pytest.mark.parametrize(
+    ("fields", "version", "is_readable"),
+    [
+        ('"feature_names":["weight_drop","utf8_bytes"]', "3.5.0", True),
+        ('"weight_drop":[0.5]', "3.2.0", True),
+        ('"offsets":[0,1],"values":[65]', "3.4.1", True),
+        ('"offsets":[0,2],"values":[-61,-68]', "3.4.1", False),
+        ('"weight_drop":[0.5]', "3.3.0", False),
+        ('"utf8_bytes":[65]', "3.5.0", False),
+        ('"trees":[]', "9.0.0", False),
+    ],
+)
+def test_booster_that_the_image_misreads_needs_its_own_xgboost(
+    tmp_path: Path, fields: str, version: str, is_readable: bool
+) -> None:
+    """`tests/compatibility` compares the same rules with the libraries."""
+    document, spec = write_manifest(tmp_path, {"format": "XGBoost"})
+    (tmp_path / "model").write_text(f'{{"learner":{{{fields}}},"version":[{version.replace(".", ",")}]}}')
+
+    if is_readable:
+        pin_environment(document, spec, "s3://a", ImageOptions(), {}, dry_run=False)
+        return
+    with pytest.raises(ModelInvalidError, match=f"xgboost {version}.*--build-image"):
+        pin_environment(document, spec, "s3://a", ImageOptions(), {}, dry_run=False)
+    assert choose_versions(collect_needs(spec, "s3://a"), "onnx").required["xgboost"] == version
 
 
 @pytest.mark.parametrize("destination", ["s3://a", "az://a", "oci://example.com/a"])

@@ -72,11 +72,12 @@ def list_trained_models(spec: EnsembleSpec, *, fetch: bool = True) -> list[Train
 
 def read_trained_model(name: str, source: ModelSource, *, fetch: bool) -> TrainedModel:
     """Return the versions in a source's `trainedWith` and in its file. See `list_trained_models` for `fetch`."""
-    pins = read_model_versions(source.trained_with, _locate_file(source, fetch=fetch))
+    pins = read_model_versions(source.trained_with, locate_file(source, fetch=fetch))
     return TrainedModel(name, pins, may_run_code=source.allow_pickle or bool(source.allow_code))
 
 
-def _locate_file(source: ModelSource, *, fetch: bool) -> Path | None:
+def locate_file(source: ModelSource, *, fetch: bool) -> Path | None:
+    """Return a source's file if it is local. With `fetch`, a remote one that may record versions is downloaded."""
     if source.uri.startswith("file://"):
         return Path(unquote(source.uri.removeprefix("file://")))
     if fetch and source.format == ModelFormat.SKLEARN:

@@ -4,28 +4,32 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import metadata, resources
 from pathlib import Path
 
 from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.config import DeviceKind, ModelSource
+from ensemble_runtime.config import DeviceKind, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.util.filesystems import STORE_EXTRAS
 from ensemble_runtime.util.installation import list_requirements
 from ensemble_runtime.versions.installed import describe_mismatch
 from ensemble_runtime.versions.pins import (
     PYTHON,
+    XGBOOST,
+    format_release,
+    make_pins,
     parse_release,
     parse_requirements,
     select_required,
     split_pin,
     to_versions,
 )
+from ensemble_runtime.versions.xgboost_files import NEWEST_KNOWN_RELEASE, explain_misreading, read_writer_release
 from ensemblectl.local.training.requirements import PROJECT, TrainedModel, parse_name
-from ensemblectl.local.training.selection import read_trained_model
+from ensemblectl.local.training.selection import locate_file, read_trained_model
 from ensemblectl.local.training.wheels import find_wheels
 from ensemblectl.messages import format_names
 from ensemblectl.push.files import find_sources
@@ -91,13 +95,27 @@ def collect_needs(spec: EnsembleSpec, destination: str) -> Needs:
     has_gpu_member = any(DeviceKind.GPU in spec.get_device_kinds(member) for member in spec.members)
     return Needs(
         sources=sources,
-        models={field: read_trained_model(spell(field), source, fetch=False) for field, source in sources.items()},
+        models={field: _read_versions(spell(field), source) for field, source in sources.items()},
         extras=_list_extras(spec, destination),
         variant="full" if any(info.image == "full" for info in formats) else "onnx",
         may_use_gpus=has_gpu_member and spec.can_use_gpus,
         plugins=_find_plugins(spec),
         wheels=find_wheels(spec),
     )
+
+
+def _read_versions(name: str, source: ModelSource) -> TrainedModel:
+    """Return a source's versions. A file of XGBoost needs its own only if the runtime images may misread it."""
+    model = read_trained_model(name, source, fetch=False)
+    path = locate_file(source, fetch=False)
+    if source.format != ModelFormat.XGBOOST or path is None or not path.is_file():
+        return model
+    content = path.read_bytes()
+    writer = read_writer_release(content)
+    reader = parse_release(read_image_versions("onnx")[XGBOOST])
+    if writer[:2] <= NEWEST_KNOWN_RELEASE and explain_misreading(content, reader) is None:
+        return model
+    return replace(model, pins=make_pins(to_versions(model.pins) | {XGBOOST: format_release(writer)}))
 
 
 def _list_extras(spec: EnsembleSpec, destination: str) -> frozenset[str]:

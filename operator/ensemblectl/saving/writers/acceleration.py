@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
 from typing import Any
 
 from ensemble_runtime.backends.trees.model import Estimator, NestedForests
+from ensemble_runtime.engines.openvino import explain_missing_openvino
+from ensemble_runtime.engines.trees.availability import explain_missing_kernel
+from ensemble_runtime.engines.trees.compiler import has_numba
 from ensemblectl.saving.definition import Model
 from ensemblectl.saving.writers.stored import ACCELERATED, NOT_ACCELERATED, StoredMember
 
 _IN_LIBRARY = f"{NOT_ACCELERATED}; it runs in its own library"
+_LACKS_ENGINE = "lacks an engine here"
 
 
 def describe_tree_engines(estimator: Estimator) -> str:
     """Return whether a tabular model is accelerated, and in which parts."""
+    description = _describe_available_engines(estimator)
+    reason = explain_missing_kernel(estimator)
+    if reason is None:
+        return description
+    return f"{_LACKS_ENGINE if description == ACCELERATED else description}: {reason}"
+
+
+def _describe_available_engines(estimator: Estimator) -> str:
     if estimator.nested_forests is not None:
         return _describe_nested(estimator.nested_forests)
     has_engine = estimator.read_forest is not None and estimator.read_forest().fits_engines
@@ -22,15 +33,17 @@ def describe_tree_engines(estimator: Estimator) -> str:
 
 
 def _describe_nested(nested: NestedForests) -> str:
-    compiled = [part.model for part in nested.parts if part.read_compilable_forest() is not None]
-    remedy = ""
-    if compiled and find_spec("numba") is None:
-        compiled = []
-        remedy = "; install numba to compile its trees"
+    parts = nested.parts if has_numba() else ()
+    compiled = [part.model for part in parts if part.read_compilable_forest() is not None]
     names = sorted({type(model).__name__ for model in (*compiled, *nested.forests)})
-    if not names:
-        return _IN_LIBRARY + remedy
-    return f"accelerated in part ({', '.join(names)}){remedy}"
+    return f"accelerated in part ({', '.join(names)})" if names else _IN_LIBRARY
+
+
+def _describe_installed_engines(member: StoredMember) -> str:
+    """Return a member's description, unless it is a network and OpenVINO is missing."""
+    is_network = member.acceleration == ACCELERATED and member.features is None
+    reason = explain_missing_openvino() if is_network else None
+    return member.acceleration if reason is None else f"{_LACKS_ENGINE}: {reason}"
 
 
 def describe_acceleration(
@@ -42,7 +55,7 @@ def describe_acceleration(
     for model, member in zip(models, stored, strict=True):
         engines = settings.get(model.member) or {}
         is_disabled = spec.get("disableEngines") or "*" in (engines.get("disable") or ())
-        description = member.acceleration
+        description = _describe_installed_engines(member)
         has_engines = not description.startswith(NOT_ACCELERATED)
         if has_engines and is_disabled:
             description = f"{NOT_ACCELERATED}; the manifest disables its engines"

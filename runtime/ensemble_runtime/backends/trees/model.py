@@ -178,6 +178,8 @@ class Estimator:
     read_forest: Callable[[], Forest] | None = None
     """Returns the trees behind `predict`."""
     nested_forests: NestedForests | None = None
+    kernel_obstacle: str | None = None
+    """Why the compiled kernel cannot run some of the model's trees, and the remedy."""
     needs_float64: bool | None = False
     """Whether rounding the numbers to FP32 changes predictions; None if the forest's thresholds decide."""
     threshold: float | None = None

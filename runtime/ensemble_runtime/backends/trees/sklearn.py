@@ -41,7 +41,7 @@ from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.optional_dependencies import import_library
-from ensemble_runtime.versions.pins import parse_release
+from ensemble_runtime.versions.pins import format_release, parse_release
 
 _TREE = "sklearn.tree._tree.Tree"
 _HISTOGRAM_TREE = "sklearn.ensemble._hist_gradient_boosting.predictor.TreePredictor"
@@ -62,8 +62,8 @@ _TRUSTED = (
 _HEADER_BYTES = 256
 _FIRST_MODULE = re.compile(rb"(?s)\x80(?:[\x02\x03]c|[\x04\x05]\x95.{8}\x8c.)(\w+)")
 """The start of a pickled instance, up to the package of its class."""
-_OLDEST_FORESTS, _NEWEST_FORESTS = (1, 5), (1, 9)
-"""The versions whose private attributes `_read_forest` knows. In 1.3, for example, leaves hold counts."""
+_OLDEST_FORESTS, _NEWEST_FORESTS = (1, 3), (1, 10)
+"""The versions whose private attributes `_read_forest` knows."""
 _AVERAGED = ("DecisionTree", "ExtraTree", "RandomForest", "ExtraTrees")
 _THRESHOLD_CLASSIFIERS = ("FixedThresholdClassifier", "TunedThresholdClassifierCV")
 
@@ -215,6 +215,8 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     estimator = _expose_trees(estimator, model, booster, method, convert)
     if estimator.read_forest is not None:
         return estimator
+    obstacles = (_explain_unsupported_trees(part) for part in parts if _is_tree_model(part))
+    estimator = replace(estimator, kernel_obstacle=next(filter(None, obstacles), None))
     return replace(estimator, nested_forests=_find_nested_forests(model, method, convert, threads))
 
 
@@ -273,7 +275,9 @@ def _describe_part(model: Any, method: str, threads: int) -> NestedPart | None:
 def _is_random_forest(model: Any) -> bool:
     """Return whether an object is a fitted forest with one target. A meta-estimator also holds unfitted ones."""
     is_fitted = type(model).__name__.startswith(("RandomForest", "ExtraTrees")) and hasattr(model, "estimators_")
-    return is_fitted and _is_forest(model) and model.n_outputs_ == 1
+    if not is_fitted or not _is_tree_model(model) or not _is_known_release():
+        return False
+    return model.n_outputs_ == 1 and not _has_counts_in_leaves(model)
 
 
 def _read_quantiles(model: Any) -> tuple[float, ...]:
@@ -468,12 +472,13 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
         return _expose_categorical_booster(estimator, head, last, method, convert)
     names = getattr(last, "feature_names_in_", None)
     is_float64 = hasattr(last, "_predictors")  # the other forests convert to FP32 themselves
+    rejects_missing = _rejects_missing_values(last)
 
     def transform(features: Any) -> Array:
         matrix = features if head is None else head.transform(convert(features))
         matrix = matrix.toarray() if hasattr(matrix, "toarray") else matrix
         matrix = np.ascontiguousarray(matrix, np.float64 if is_float64 else np.float32)
-        if hasattr(last, "init_") and np.isnan(matrix).any():  # an engine would accept them
+        if rejects_missing and np.isnan(matrix).any():  # an engine would accept them
             raise ValueError(f"{type(last).__name__} does not accept missing values; fill them in")
         return matrix
 
@@ -485,6 +490,15 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
         return estimator
     key = _type_name(last)
     return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None, transform_key=key)
+
+
+def _rejects_missing_values(model: Any) -> bool:
+    kind = type(model).__name__
+    if kind.startswith("RandomForest"):
+        return _read_release() < (1, 4)
+    if kind.startswith("ExtraTree"):
+        return _read_release() < (1, 6)
+    return kind.startswith("GradientBoosting")
 
 
 def _expose_categorical_booster(
@@ -524,12 +538,27 @@ def _walk(value: Any, seen: set[int]) -> Iterator[Any]:
         yield from _walk(child, seen)
 
 
-def _is_forest(model: Any) -> bool:
-    """Return whether `_read_forest` supports an estimator."""
+def _read_release() -> tuple[int, ...]:
     import sklearn
 
-    if not _OLDEST_FORESTS <= parse_release(sklearn.__version__)[:2] <= _NEWEST_FORESTS:
-        return False
+    return parse_release(sklearn.__version__)[:2]
+
+
+def _is_known_release() -> bool:
+    return _OLDEST_FORESTS <= _read_release() <= _NEWEST_FORESTS
+
+
+def _has_counts_in_leaves(model: Any) -> bool:
+    return hasattr(model, "classes_") and _read_release() < (1, 4)
+
+
+def _is_forest(model: Any) -> bool:
+    """Return whether `_read_forest` supports an estimator."""
+    return _is_tree_model(model) and _explain_unsupported_trees(model) is None
+
+
+def _is_tree_model(model: Any) -> bool:
+    """Return whether an object is an estimator of scikit-learn that predicts a sum of trees."""
     kind = type(model).__name__.removesuffix("Classifier").removesuffix("Regressor")
     if not _type_name(model).startswith("sklearn."):
         return False
@@ -537,13 +566,34 @@ def _is_forest(model: Any) -> bool:
         return True
     if kind == "GradientBoosting":
         return model.init is None and model.loss != "exponential"
-    return kind in _AVERAGED and (model.n_outputs_ == 1 or not hasattr(model, "classes_"))
+    return kind in _AVERAGED and (not hasattr(model, "classes_") or model.n_outputs_ == 1)
+
+
+def _explain_unsupported_trees(model: Any) -> str | None:
+    """Return why `_read_forest` cannot read a tree model, and the remedy."""
+    if not _is_known_release():
+        oldest, newest = format_release(_OLDEST_FORESTS), format_release(_NEWEST_FORESTS)
+        return (
+            f"the compiled kernel reads the trees of scikit-learn {oldest} to {newest}, and this is "
+            f"{format_release(_read_release())}; train with one of those, or upgrade ensemblectl"
+        )
+    # Only HistGradientBoosting has this attribute, since 1.4. The forests of 1.10 split categories in other ways.
+    has_known_splits = hasattr(model, "_is_categorical_remapped")
+    if getattr(model, "is_categorical_", None) is not None and not has_known_splits:
+        return (
+            f"the compiled kernel does not support the `categorical_features` of this {type(model).__name__}; "
+            "encode those columns in a pipeline instead"
+        )
+    return None
 
 
 def _read_forest(model: Any) -> Forest:
     if not hasattr(model, "learning_rate"):
         members = getattr(model, "estimators_", [model])
         trees = [read_tree(member.tree_, 1 / len(members)) for member in members]
+        if _has_counts_in_leaves(model):
+            for tree in trees:
+                tree.value[:] /= len(trees) * tree.value.sum(axis=1, keepdims=True)
         return Forest(trees, np.zeros(trees[0].value.shape[1]), identity)
     if hasattr(model, "_predictors"):
         trees = []

@@ -8,8 +8,9 @@ import logging
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees.model import Transform
+from ensemble_runtime.backends.trees.model import TabularModel, Transform
 from ensemble_runtime.engines.base import ModelTarget
+from ensemble_runtime.engines.trees.availability import explain_missing_kernel
 from ensemble_runtime.engines.trees.compiler import InstructionSet, has_numba, load_kernel
 from ensemble_runtime.engines.trees.nodes import HAS_KERNEL, MIN_CACHED_BYTES, Nodes, TreeEngine
 from ensemble_runtime.engines.trees.simd import SimdForest, UnsupportedForestError
@@ -27,9 +28,16 @@ class NumbaTreeEngine(TreeEngine):
     priority = 5
 
     def applies(self, target: ModelTarget) -> bool:
+        return super().applies(target) and self._is_worthwhile(target) and has_numba()
+
+    def explain_unavailable(self, target: ModelTarget) -> str | None:
+        if not isinstance(target.model, TabularModel) or not self._is_worthwhile(target):
+            return None
+        return explain_missing_kernel(target.model.estimator)
+
+    def _is_worthwhile(self, target: ModelTarget) -> bool:
         # The tuning of a smaller file is never postponed, so a compilation would delay the first response.
-        is_worthwhile = target.file_bytes >= MIN_CACHED_BYTES or target.member.is_engine_pinned(self.name)
-        return super().applies(target) and is_worthwhile and has_numba()
+        return target.file_bytes >= MIN_CACHED_BYTES or target.member.is_engine_pinned(self.name)
 
     def compile(self, nodes: Nodes, target: ModelTarget) -> Transform:
         forest = CompiledForest(nodes)
@@ -42,6 +50,9 @@ class AliasTreeEngine(NumbaTreeEngine):
 
     def applies(self, target: ModelTarget) -> bool:
         return target.member.is_engine_pinned(self.name) and super().applies(target)
+
+    def explain_unavailable(self, target: ModelTarget) -> str | None:
+        return None  # The engine with the current name reports it.
 
 
 class CompiledForest:
