@@ -99,8 +99,10 @@ def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
     if task.layout.call.needs_autograd:
         raise UnsuitableError("its forward pass computes gradients")
     if task.model.kind is Kind.TORCH:
-        from ensemblectl.saving.writers import networks  # it imports torch
-
+        try:
+            from ensemblectl.saving.writers import networks  # it imports torch
+        except ImportError as error:
+            raise UnsuitableError(f"this version of torch lacks what the exporters need: {error}") from error
         return networks.list_writers(task)
     if task.model.kind is Kind.KERAS:
         return [partial(write_keras, task)]

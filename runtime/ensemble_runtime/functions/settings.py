@@ -31,7 +31,8 @@ def _read_sklearn(sklearn: Any) -> Settings:
 
 def _apply_sklearn(sklearn: Any, settings: Settings) -> None:
     sklearn.set_config(**settings)
-    sklearn._config._global_config.update(settings)  # each thread starts with a copy of it
+    with suppress(AttributeError):  # The stored check shows whether other threads need the settings.
+        sklearn._config._global_config.update(settings)  # each thread starts with a copy of it
 
 
 def _read_pandas(pandas: Any) -> Settings:
@@ -82,7 +83,15 @@ def read_settings(modules: Collection[str]) -> dict[str, Settings]:
     """Return the changed settings of the libraries among these modules, by module."""
     changed = {}
     for name, library in _LIBRARIES.items():
-        if name in modules and (settings := library.read(importlib.import_module(name))):
+        if name not in modules:
+            continue
+        try:
+            settings = library.read(importlib.import_module(name))
+        except AttributeError:  # The tables of defaults are private.
+            message = f"the global settings of this version of {name} cannot be stored; set them in your function"
+            warnings.warn(message, stacklevel=1)
+            continue
+        if settings:
             changed[name] = settings
     return changed
 

@@ -99,6 +99,8 @@ def _reduce_storage(storage: Any) -> Any:
     """Use the current format of `torch.save`. A storage pickles itself in the legacy one, which has its address."""
     import torch
 
+    if not hasattr(torch.storage, "_load_from_bytes"):
+        return NotImplemented
     file = io.BytesIO()
     torch.save(storage, file)
     return torch.storage._load_from_bytes, (file.getvalue(),)

@@ -47,7 +47,7 @@ def reduce_compiled_model(obj: Any) -> Any:
         torch.jit.save(obj, file)
         return load_script_module, (file.getvalue(),)
     onnxruntime = sys.modules.get("onnxruntime")
-    if onnxruntime is not None and type(obj) is onnxruntime.InferenceSession:
+    if onnxruntime is not None and type(obj) is onnxruntime.InferenceSession and hasattr(obj, "_model_path"):
         return load_onnx_session, (_read_session_model(obj),)
     return NotImplemented
 
@@ -65,8 +65,8 @@ def reduce_transformer(obj: Any) -> Any:
 
     The pickle of an estimator has no other place for settings.
     """
-    module = sys.modules.get("sklearn.utils._set_output")
-    if module is None or not isinstance(obj, module._SetOutputMixin):
+    mixin = getattr(sys.modules.get("sklearn.utils._set_output"), "_SetOutputMixin", None)
+    if mixin is None or not isinstance(obj, mixin):
         return NotImplemented
     container = sys.modules["sklearn"].get_config()["transform_output"]
     if container == "default":
