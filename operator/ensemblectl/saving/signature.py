@@ -22,6 +22,7 @@ from ensemblectl.saving.members import find_max_length, predict_tensors
 from ensemblectl.saving.outputs import MemberOutputs, declare_outputs
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import Probes
+from ensemblectl.saving.records.typical_values import add_typical_numbers
 from ensemblectl.saving.row_sizes import drop_oversized_probes
 from ensemblectl.saving.sample import add_category_examples, declare_record
 from ensemblectl.saving.unbatched.arrangement import arrange_runs
@@ -149,7 +150,9 @@ def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[
     # Probes are copies of one record, whose texts would then seem to be common.
     probe_ids = set(map(id, (*probes.missing, *probes.resized)))
     unchanged = [run.sample for run in runs if id(run) not in probe_ids]
-    return [add_category_examples(spec, unchanged) for spec in declare_record(record, [run.sample for run in runs])]
+    records = [values for sample in unchanged for values in sample.records]
+    specs = declare_record(record, [run.sample for run in runs])
+    return [add_typical_numbers(add_category_examples(spec, unchanged), records) for spec in specs]
 
 
 def _limit_inputs(

@@ -119,6 +119,23 @@ def test_strict_encoder_is_warmed_up_with_private_examples(tmp_path):
     np.testing.assert_allclose(ServedTable(spec).predict(table)["prediction"], model.predict(table))
 
 
+def test_example_request_has_typical_numbers(boosters):
+    (numbers,) = [spec for spec in read_manifest(boosters.manifest).ensemble.spec.inputs if "area" in spec.columns]
+    area = float(numbers.examples[numbers.columns.index("area")])
+
+    assert area == pytest.approx(HOUSES.area[:40].median(), rel=0.1)
+    assert f'"area": {area:g}' in json.dumps(read_json(f"{boosters.url}/openapi.json"))
+
+
+@pytest.mark.parametrize(("column", "is_public"), [("area", False), ("rooms", True)])
+def test_strict_encoder_gets_only_numbers_that_it_knows(tmp_path, column, is_public):
+    table = HOUSES[[column]]
+    _, spec = save(tmp_path, fit_pipeline(table, OneHotEncoder(), [column]), table)
+
+    assert spec.inputs[0].public_examples is is_public
+    assert set(map(float, spec.inputs[0].examples)) <= set(table[column])
+
+
 def test_network_reads_the_tensor_of_a_record(tmp_path):
     import torch
 

@@ -6,17 +6,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ensemble_runtime.config import ColumnType, TensorSpec
+from ensemble_runtime.config import ColumnType, ModelFormat, TensorSpec
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, count_default_queue_rows, is_table, row_stride
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemblectl.authoring.columns import TypedColumn, list_examples
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import TransformNeededError
 from ensemblectl.saving.signature import Signature
+from ensemblectl.saving.writers.stored import StoredMember
 
 
-def declare_inputs(signature: Signature, outputs: Sequence[TensorSpec]) -> list[TensorSpec]:
+def declare_inputs(
+    signature: Signature, outputs: Sequence[TensorSpec], members: Sequence[StoredMember]
+) -> list[TensorSpec]:
     """Return the inputs of a manifest without a transform.
 
     Raises:
@@ -26,7 +30,7 @@ def declare_inputs(signature: Signature, outputs: Sequence[TensorSpec]) -> list[
         if spec.is_json:
             raise TransformNeededError(f"no column type holds the values of {format_names(spec.columns or ())}")
     if not signature.layout.record.leaves:
-        inputs = [_declare_table(spec, signature.inputs) for spec in signature.record]
+        inputs = [_declare_table(spec, signature.inputs, members) for spec in signature.record]
         _check_capacity(inputs, outputs, len(signature.members))
         return inputs
     if is_table(signature.record):
@@ -44,7 +48,7 @@ def _declare_tensor(sent: ItemSpec, taken: TensorSpec) -> TensorSpec:
     return taken.model_copy(update=fields)
 
 
-def _declare_table(sent: ItemSpec, taken: Sequence[TensorSpec]) -> TensorSpec:
+def _declare_table(sent: ItemSpec, taken: Sequence[TensorSpec], members: Sequence[StoredMember]) -> TensorSpec:
     taken_by_column: dict[str, TensorSpec] = {}
     for spec in taken:
         taken_by_column |= dict.fromkeys(spec.columns or (), spec)
@@ -54,10 +58,27 @@ def _declare_table(sent: ItemSpec, taken: Sequence[TensorSpec]) -> TensorSpec:
         fields["max_bytes"] = _choose_text_limit(sent.columns or (), taken_by_column)
     # The members are warmed up with the examples, and a fitted encoder rejects synthetic values.
     has_real_examples = bool(sent.examples) and DEFAULT_EXAMPLES[ColumnType.TEXT][0] not in sent.examples
-    if not has_real_examples:
+    if not has_real_examples or any(_may_reject_numbers(member, sent) for member in members):
         fields["examples"] = _collect_examples(sent, taken_by_column)
         fields["public_examples"] = False if fields["examples"] else None
     return TensorSpec(**fields)
+
+
+def _may_reject_numbers(member: StoredMember, sent: ItemSpec) -> bool:
+    """Return whether a pipeline's encoder or custom step may fail on rounded numbers, which are no rows of `data`."""
+    if sent.text or member.source["format"] != ModelFormat.SKLEARN:
+        return False
+    columns = sent.columns or ()
+    for feature in member.features or ():
+        if feature.use in (FeatureUse.NUMBER, FeatureUse.UNUSED):
+            continue
+        if not feature.name:
+            return True
+        if feature.name in columns:
+            examples = sent.examples[columns.index(feature.name) :: len(columns)]
+            if not set(map(float, examples)) <= set(feature.categories):
+                return True
+    return not member.features
 
 
 def _choose_text_limit(names: Sequence[str], taken_by_column: Mapping[str, TensorSpec]) -> int:

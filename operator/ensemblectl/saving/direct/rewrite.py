@@ -23,7 +23,7 @@ def drop_transform(
     if rule is None or _runs_user_code(signature, members):
         return signature, members
     try:
-        inputs = declare_inputs(signature, rule.outputs)
+        inputs = declare_inputs(signature, rule.outputs, members)
         connected = []
         for layout, stored in zip(signature.layout.members, members, strict=True):
             connected.append(connect_member(signature, layout, stored, inputs))
