@@ -27,6 +27,16 @@ GRAY = 128
 PHOTO = {"name": "image", "datatype": "UINT8", "shape": [-1, -1, 3], "mediaTypes": ["image/jpeg", "image/png"]}
 IRIS = [{"name": "x", "datatype": "FP32", "shape": [4], "columns": ["a", "b", "c", "d"]}]
 PLAIN_OUTPUT = [{"name": "y", "datatype": "FP32", "shape": [4]}]
+COLUMN_VALUES = "[...document.querySelectorAll('#input0 textarea')].map(field => field.value).join()"
+
+
+def paste(browser: Browser, text: str) -> None:
+    """Paste into the first column's field."""
+    browser.run(f"""{{
+        const clipboardData = new DataTransfer();
+        clipboardData.setData("text", {json.dumps(text)});
+        document.querySelector("#input0 textarea").dispatchEvent(new ClipboardEvent("paste", {{clipboardData}}));
+    }}""")
 
 
 def url(served: Any) -> str:
@@ -209,7 +219,8 @@ def test_table_endpoint_matches_names_and_has_a_limit(start: Start) -> None:
 @pytest.mark.browser
 def test_ui_reads_files_and_pasted_tables_by_column_name(browser: Browser, start: Start, tmp_path: Path) -> None:
     browser.open(url(start(tensors=IRIS, outputs=PLAIN_OUTPUT, members=["m"])))
-    browser.shows("✓ ready", "(a, b, c, d)")
+    browser.shows("✓ ready")
+    assert browser.shows("a", where="#input0").split() == ["a", "b", "c", "d"]
     tensor = {"name": "x", "datatype": "FP32", "shape": [2, 4], "data": [1, 2, 3, 4, 9, 9, 9, 9]}
     files = {
         "long.csv": ("id,d,c,b,a\n7,4,3,2,1\n" + "8,9,9,9,9\n" * 9000).encode("utf-16"),
@@ -222,12 +233,35 @@ def test_ui_reads_files_and_pasted_tables_by_column_name(browser: Browser, start
         browser.run("document.getElementById('random').click()")
         browser.choose("#file", tmp_path / name)
         browser.shows("Loaded the first row", where="#notes")
-        assert browser.run("document.getElementById('input0').value") == "1, 2, 3, 4", name
-    assert "ensemble\t1\t2\t3\t4" in predict(browser, "d\tc\tb\ta\n4\t3\t2\t1")
+        assert browser.run(COLUMN_VALUES) == "1,2,3,4", name
+
+    paste(browser, "\u22125 2 3 4")
+    browser.run("document.querySelector('button.main').click()")
+    browser.shows("ensemble\t-5\t2\t3\t4", where="#answer")
+    browser.run("document.getElementById('random').click()")
+    paste(browser, "d\tc\tb\ta\n8\t7\t6\t5")
+    browser.shows("Loaded the first row", where="#notes")
+    assert browser.run(COLUMN_VALUES) == "5,6,7,8"
+    paste(browser, "a,b,d\n1,2,4")
+    browser.shows("missing columns: c", where="#answer")
+
+
+@pytest.mark.browser
+def test_ui_starts_with_the_first_example_and_rounds_predictions(browser: Browser, start: Start) -> None:
+    examples = ["50", "0.123456789", "1234567.8", "0.00000123456", "1", "1", "1", "1"]
+    outputs = [PLAIN_OUTPUT[0] | {"kind": "Regression"}]
+    browser.open(url(start(tensors=[IRIS[0] | {"examples": examples}], outputs=outputs, members=["m"])))
+    browser.shows("✓ ready")
+    browser.run("document.querySelector('button.main').click()")
+    browser.shows("ensemble\t50\t0.12346\t1234568\t0.0000012346\n", where="#answer")
+
+
+@pytest.mark.browser
+def test_ui_parses_the_values_of_a_tensor(browser: Browser, start: Start) -> None:
+    browser.open(url(start(members=["m"])))
     assert "ensemble\t-5\t2\t3\t4" in predict(browser, "\u22125 2 3 4")
     predict(browser, "x1,x2,x3,x4", "value 1 is 'x1'")
     predict(browser, "0,5.1,,1.4,0.2", "got 5 values, expected 4")
-    predict(browser, "a,b,d\n1,2,4", "missing columns: c")
 
 
 @pytest.mark.browser
