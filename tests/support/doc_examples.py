@@ -28,6 +28,8 @@ CHECKED_IN = {
 KIND_TUTORIAL = "docs/start/kubernetes.md"
 INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
+KEEP_VERSIONS = "$(python tools/keep_versions.py)"
+"""The part of an installation that protects the packages of an existing environment."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _OUTPUT_MARKER = re.compile(r"<!-- output: (.+) -->")

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from support.doc_examples import KEEP_VERSIONS
 from support.environments import UV
 from support.main_job import run
 from support.manual.pages import CAPTURE_LOG, Page
@@ -26,7 +27,7 @@ def install(reader: Reader, page: Page) -> None:
         return
     environment = reader.folder.parent / "venv"
     wheel = build_wheel(reader.folder.parent)
-    command = page.find("pip install").text.replace("'.[", f"'{wheel}[")
+    command = page.find("pip install").text.replace("'.[", f"'{wheel}[").replace(KEEP_VERSIONS, "")
     run(UV, "venv", "--no-project", "--python", sys.executable, environment)
     run(UV, *shlex.split(command, comments=True), "--python", environment, cwd=reader.folder)
 

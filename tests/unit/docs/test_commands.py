@@ -115,6 +115,11 @@ def test_installation_in_the_readme_can_verify_a_table() -> None:
     assert "pandas" in {requirement.name for requirement in list_requirements(extras.split(","))}
 
 
+def test_installations_in_the_readme_have_the_engines() -> None:
+    for extras in re.findall(r"pip install '\.\[([^]]+)\]'", (ROOT / "README.md").read_text()):
+        assert {"numba", "openvino"} <= {requirement.name for requirement in list_requirements(extras.split(","))}
+
+
 def test_pages_install_the_extras_that_their_pushes_need() -> None:
     """The tests have all extras, so running a page's commands would not reveal a missing one."""
     extra_by_argument = {"s3://": "s3", "gs://": "gcs", "az://": "azure", "oci://": "oci", "--build-image": "oci"}
