@@ -37,6 +37,7 @@ class TableModel:
     """The categorical features whose dtype of training the library cannot provide."""
     default_calls: Mapping[str, Callable[[Frame], Outputs]] = field(default_factory=dict)
     """See `Reference.default_calls`."""
+    feature_count: int | None = None
 
 
 def make_label_predictor(model: Any, to_table: Callable[[Frame], Any]) -> Callable[[Frame], Array] | None:
@@ -128,6 +129,7 @@ def wrap_xgboost(model: Any) -> TableModel:
         returns_logits=False if returns_probabilities else None,
         predict_labels=make_label_predictor(estimator, to_table),
         default_calls=_list_booster_calls(booster, to_table) if is_booster else {},
+        feature_count=booster.num_features(),
     )
 
 
@@ -186,6 +188,7 @@ def wrap_lightgbm(model: Any) -> TableModel:
         classes=spell_classes(getattr(model, "classes_", ())),
         returns_logits=False if returns_probabilities else None,
         predict_labels=make_label_predictor(model, to_table) if returns_probabilities else None,
+        feature_count=len(names),
     )
 
 
@@ -246,6 +249,7 @@ def wrap_catboost(model: Any) -> TableModel:
         classes=spell_classes(model.classes_) if is_classifier else (),
         returns_logits=False if is_classifier else None,
         predict_labels=make_label_predictor(model, to_table) if is_classifier else None,
+        feature_count=len(names),
     )
 
 

@@ -99,6 +99,7 @@ def wrap_estimator(model: Any, *, takes_texts: bool) -> TableModel:
         classes=spell_classes(classes) if has_one_target else (),
         returns_logits=not hasattr(model, "predict_proba"),
         predict_labels=make_label_predictor(model, to_table),
+        feature_count=getattr(model, "n_features_in_", None),
     )
 
 

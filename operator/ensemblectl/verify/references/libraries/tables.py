@@ -72,8 +72,11 @@ def open_table_reference(subject: Subject, rows: UserRows) -> Reference:
     if is_text_model:
         frame = pandas.DataFrame({"text": select_texts(subject, rows)[:, 0]})
         return _build_reference(model, _Table(frame), ColumnOrder(["text"], ["text"]))
-    if rows.frame is None:
+    has_spare_columns = len(subject.inputs) == 1 and subject.inputs[0].spare_columns
+    if rows.frame is None or has_spare_columns:
         frame = pandas.DataFrame(rows.arrays[subject.inputs[0].name]).rename(columns=str)
+        if has_spare_columns:
+            frame = frame.iloc[:, : model.feature_count]
         return _build_reference(model, _Table(frame), ColumnOrder(list(frame.columns), list(frame.columns)))
     order = choose_columns(subject, rows, model.feature_names)
     model = replace(model, known_strings={*model.known_strings, *_list_declared_strings(subject, model)})
