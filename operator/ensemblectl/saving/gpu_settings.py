@@ -10,8 +10,9 @@ from ensemble_runtime.config.formats import SAVED_TORCH_CLASS
 from ensemblectl.saving.definition import Kind, Model
 
 
-def list_gpu_members(spec: dict[str, Any]) -> set[str]:
-    """Return the eager torch members that a spec allows only on GPUs, if this process has one to verify them on."""
+def list_gpu_members(manifest: Any) -> set[str]:
+    """Return the eager torch members that a manifest allows only on GPUs, if this process has a GPU."""
+    spec = manifest["spec"]
     names = set()
     for member in filter(is_eager_torch, spec["members"]):
         kinds = member.get("deviceKinds") or spec.get("devices", {}).get("kinds")

@@ -191,7 +191,7 @@ def save(
             merged = merge_settings(
                 _read_generated(draft), read_earlier(destination), settings, str(destination.resolve())
             )
-            gpu_members = list_gpu_members(next(documents(merged.text)).value["spec"])
+            gpu_members = list_gpu_members(next(documents(merged.text)).value)
             progress.show("serving the folder from a new process", is_slow=True)
             with _naming_files(captures, sample):
                 check = _verify(writer, spec, cases, runs, warnings, gpu_members)
