@@ -87,6 +87,11 @@ NEWER_FIELDS: Mapping[str, int] = {
     "outputs.spareColumns": 8,
     "transforms.options.inputs.spareColumns": 8,
     "transforms.options.outputs.spareColumns": 8,
+    "transforms.options.sentRecords": 8,
+    "transforms.options.predict": 8,
+    "transforms.options.namedResults": 8,
+    "transforms.options.inputs.jsonOnlyKeys": 8,
+    "transforms.options.outputs.jsonOnlyKeys": 8,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 

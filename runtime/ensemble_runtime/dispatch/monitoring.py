@@ -116,6 +116,7 @@ class HealthReader:
             rows=sum(table.rows[both_sets]),
             busy_seconds=sum(table.cpu_nanoseconds[both_sets]) / 1e9,
             errors=sum(table.errors[both_sets]),
+            original_calls=sum(table.original_calls[both_sets]),
             merging_stopped=bool(table.has_stopped_merging[table.find_set(worker)]),
         )
 

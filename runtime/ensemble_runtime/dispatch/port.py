@@ -259,6 +259,8 @@ class TransformWorkerStatus:
     """Rejected items and exceptions."""
     merging_stopped: bool = False
     """Whether it runs each request alone, because an item has depended on the other items of its batch."""
+    original_calls: int = 0
+    """Calls of saved functions that did not fit their member, and ran on the original model."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,16 +9,46 @@ from typing import Any
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.row_order import check_row_order
 
+TEXT_KEY = "text"
+"""The key of each string, if `data` is a list of strings."""
+
 
 def forward_record(record: Any) -> Any:
     """Stand in for a preprocessing function that runs in the member. It takes a record or a DataFrame."""
     # Within an object, a record is always serialized, so that none of its values is taken for a constant or for rows.
-    return SimpleNamespace(record=record) if isinstance(record, dict) else record
+    return SimpleNamespace(record=dict(record)) if isinstance(record, dict) else record
 
 
 def preprocess_forwarded(function: Callable[[Any], Any], forwarded: Any) -> Any:
     """Call a preprocessing function on the result of `forward_record`."""
     return function(forwarded.record if isinstance(forwarded, SimpleNamespace) else forwarded)
+
+
+class TextFunction:
+    """A function whose last argument is a string or a list of strings, because `data` is such a list."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
+        self.__name__ = getattr(function, "__name__", type(function).__name__)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, TextFunction) and other.function == self.function
+
+    def __hash__(self) -> int:
+        return hash(self.__name__)
+
+    def __call__(self, *arguments: Any) -> Any:
+        *others, records = arguments
+        if isinstance(records, dict):
+            return self.function(*others, records[TEXT_KEY])
+        if isinstance(records, list):
+            return self.function(*others, [record[TEXT_KEY] for record in records])
+        return self.function(*others, records[TEXT_KEY].tolist())
+
+
+def list_texts(texts: str | list[str]) -> list[str]:
+    """Stand in for the preprocessing function of a model that takes strings."""
+    return texts if isinstance(texts, list) else [texts]
 
 
 def zip_columns(function: Callable[[Any, Any], Any], outputs: Any, frame: Any) -> list[tuple[Any, ...]]:
@@ -28,3 +58,11 @@ def zip_columns(function: Callable[[Any, Any], Any], outputs: Any, frame: Any) -
         check_row_order(result, len(frame))
     columns = [split_result(column, len(frame)) for column in result]
     return list(zip(*columns, strict=True))
+
+
+def call_without_gradients(function: Callable[[Any], Any], argument: Any) -> Any:
+    """Call `predict` as a notebook does that has switched gradients off. That setting belongs to its thread."""
+    import torch
+
+    with torch.no_grad():
+        return function(argument)

@@ -75,15 +75,28 @@ def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> ob
 
 def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes, **further: str) -> None:
     """Write an archive. `further` has the content of other entries. Equal arguments give equal files."""
+    with zipfile.ZipFile(path, "w") as archive:
+        write_entries(archive, "", header, layout, objects, **further)
+
+
+def write_entries(
+    archive: zipfile.ZipFile, prefix: str, header: Header, layout: BaseModel, objects: bytes, **further: str
+) -> None:
+    """Like `write_archive`, into the folder `prefix` of an open file."""
     entries: dict[str, str | bytes] = {
         _HEADER: header.model_dump_json(),
         _LAYOUT: layout.model_dump_json(),
         _OBJECTS: objects,
         **further,
     }
-    with zipfile.ZipFile(path, "w") as archive:
-        for name, content in entries.items():
-            archive.writestr(zipfile.ZipInfo(name), content)  # unlike a name, a ZipInfo has a fixed timestamp
+    for name, content in entries.items():
+        archive.writestr(zipfile.ZipInfo(prefix + name), content)  # unlike a name, a ZipInfo has a fixed timestamp
+
+
+def list_folders(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.Path, bytes, int]]:
+    """Yield each folder that `write_entries` has written, with its layout and the size of its pickle."""
+    for folder in zipfile.Path(archive).iterdir():
+        yield folder, (folder / _LAYOUT).read_bytes(), archive.getinfo(f"{folder.name}/{_OBJECTS}").file_size
 
 
 def read_archive(

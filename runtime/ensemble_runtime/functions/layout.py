@@ -114,6 +114,14 @@ class Record(_Stored):
     columns: tuple[Column, ...]
     leaves: tuple[Leaf, ...]
     """The files and tensors. Each is named like its input."""
+    omitted: tuple[str | int, ...] = Field((), exclude_if=not_)
+    """The keys that `data` omits in place of a null. In a tensor, null therefore stands for their absence."""
+    untyped: tuple[str | int, ...] = Field((), exclude_if=not_)
+    """The keys that are always null in `data`, and therefore have no type to restore."""
+    other_keys: tuple[str, ...] = Field((), exclude_if=not_)
+    """The keys that the functions look up, and that `data` lacks."""
+    exact_functions: tuple[str, ...] = Field((), exclude_if=not_)
+    """The functions whose result depends on the set of keys. They get `names` and `other_keys`, and no others."""
 
 
 class Call(_Stored):
@@ -176,6 +184,41 @@ class MemberLayout(_Stored):
         return self.model_copy(update={"arguments": self.arguments.allow_classes(classes)})
 
 
+class PlannedCall(_Stored):
+    """The calls of a model within `predict` that a member computes, if their arguments fit its tensors."""
+
+    model: str
+    """The model's name in `members`."""
+    method: str
+    options: dict[str, Scalar] = {}
+    """The keyword arguments that the member has built in."""
+    parameters: tuple[str, ...] = ()
+    """The names of the method's positional parameters, if they are known."""
+    function: int = 0
+    """The index of its arguments in `EnsembleLayout.functions`. Members that share it run side by side."""
+
+
+class PredictLayout(_Stored):
+    """A function that calls the members itself."""
+
+    calls: tuple[PlannedCall, ...]
+    """One for each of `EnsembleLayout.members`."""
+    is_batched: bool = False
+    """Whether it takes several records: as a DataFrame with `takes_frames`, and otherwise as a list."""
+    runs_alone: bool = False
+    """Whether each such batch has only one record."""
+
+
+class OriginalLayout(_Stored):
+    """A model as the user has passed it."""
+
+    name: str
+    digests: dict[str, str]
+    """The SHA-256 digest of each member's file that was written from it, by the name in the manifest."""
+    widens_halves: bool = False
+    """See `Placement`."""
+
+
 class EnsembleLayout(_Stored):
     """All that the transform needs besides the functions themselves."""
 
@@ -186,6 +229,9 @@ class EnsembleLayout(_Stored):
     """Whether the functions take a DataFrame, and not one record."""
     packs_rows: bool = False
     """Whether all rows of an item are one row of the pipeline, so that a model sees them together, and no others."""
+    keeps_state: bool = Field(False, exclude_if=not_)
+    """Whether the code keeps a value of its record in a shared object while the members run."""
+    predict: PredictLayout | None = Field(None, exclude_if=not_)
 
     @property
     def output_classes(self) -> tuple[type, ...]:

@@ -37,11 +37,19 @@ class Items:
         self._frame: Any = None
         self.close = weakref.finalize(self, _delete_files, self._paths)
 
-    def make_record(self) -> dict[Any, Any]:
-        """Return the first item as a record."""
+    def make_record(self, function: str = "") -> dict[Any, Any]:
+        """Return the first item as a record, for the function of this name."""
         values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self._layout.columns}
         values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
-        return {name: values[name] for name in self._layout.names}
+        record = {name: values[name] for name in self._layout.names}
+        for name in self._layout.omitted:
+            if is_null(record[name]):
+                del record[name]
+        return record
+
+    def view_columns(self, names: Sequence[str | int]) -> Items:
+        """Return the items with at least these keys in `tensors`, for a member without a function."""
+        return self
 
     def make_frame(self) -> Any:
         """Return the items as a DataFrame with the sample's dtypes."""
@@ -111,6 +119,12 @@ class RecordBatch:
         except PermutedRowsError as error:
             groups = error.groups
         return RecordBatch(self._layout, items.tensors, groups).map_groups(function, outputs)
+
+
+def is_null(value: Any) -> bool:
+    """Return whether a value is None, NaN, or one of the missing values of pandas."""
+    is_nan = isinstance(value, float) and value != value
+    return is_nan or type(value).__name__ in ("NoneType", "NAType", "NaTType")
 
 
 def _delete_files(paths: dict[tuple[str, int], Path]) -> None:

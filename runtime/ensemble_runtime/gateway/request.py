@@ -422,7 +422,7 @@ class InferenceCall:
         assert request is not None
         staged = reader.staged
         if staged is None:
-            if not request.packed:
+            if not request.packed and request.shapes:
                 self._service.value_check.check(request, self._lease)
         elif staged.is_large:
             self._stage_in_thread(request, staged)
@@ -657,7 +657,7 @@ class InferenceCall:
 
 def _drop_values(request: InferRequest) -> InferRequest:
     """Return a request without its parsed inputs, which would outlive their share of the memory budget."""
-    return replace(request, arrays=(), parts=(), image=None, packed=())
+    return replace(request, arrays=(), parts=(), image=None, packed=(), records=())
 
 
 def _to_request_error(error: Exception, action: str) -> RequestError:

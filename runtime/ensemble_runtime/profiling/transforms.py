@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.commands.profile_records import ItemFacts, TransformRecord
+from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.samples import MAX_FILE_BYTES, read_samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
@@ -30,6 +31,7 @@ from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.transforms.examples import make_example_item, make_row_outputs
+from ensemble_runtime.transforms.records import MemberCall, RecordTransform, find_predict_function, run_record
 from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.transforms.sampling import unpad_texts
 
@@ -62,13 +64,16 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         for key, source in sources.items()
     }
     given = None if request.data is None else _read_items(request.data)
-    stored = _read_stored_item(request, cache)
+    stored = _read_stored_request(request, cache)
     limit_threads(1)  # the CPU time would include threads that only spin
     before = read_process_memory()["VmRSS"]
     chain = load_chain(request, files, example_shape=request.item_shape)
     loaded = read_process_memory()["VmHWM"]
 
-    if given is None:
+    predict_function = find_predict_function(chain)
+    if predict_function is not None and stored is not None and stored.batches:
+        measurement = _measure_calls(chain, predict_function, stored, len(request.members))
+    elif given is None:
         measurement = _measure_example(chain, len(request.members), stored)
     else:
         items = [unpad_texts(item, chain.signature.inputs) for item in given]
@@ -77,6 +82,7 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     # A pod requests a memory budget as a whole, so the memory of the items would count twice.
     has_budget = get_memory_budget(request.transforms) is not None
     peak = loaded if has_budget else read_process_memory()["VmHWM"]
+    peak += _sum_reserved_bytes(chain.transforms)
     unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
     facts = ItemFacts(item=measurement.item, itemBytes=measurement.item_bytes, files=unpinned)
     if measurement.rows is not None:
@@ -95,6 +101,10 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     ]
 
 
+def _sum_reserved_bytes(transforms: Sequence[object]) -> int:
+    return sum(transform.reserved_bytes for transform in transforms if isinstance(transform, RecordTransform))
+
+
 @dataclass(frozen=True)
 class _Measurement:
     item: str
@@ -105,8 +115,8 @@ class _Measurement:
     item_bytes: int = 0
 
 
-def _read_stored_item(request: TransformProfileRequest, cache: Path) -> Tensors | None:
-    """Return the first record of the samples file, if it has the inputs of a request."""
+def _read_stored_request(request: TransformProfileRequest, cache: Path) -> StoredRequest | None:
+    """Return the first request of the samples file, if it has the inputs of the signature."""
     if request.verification is None:
         return None
     try:
@@ -118,12 +128,40 @@ def _read_stored_item(request: TransformProfileRequest, cache: Path) -> Tensors 
     specs = derive_request_signature(request).inputs
     if not requests or requests[0].inputs.keys() != {spec.name for spec in specs}:
         return None
-    return unpad_texts(take_row(requests[0].inputs, 0), specs)
+    return requests[0]
 
 
-def _measure_example(chain: Chain, members: int, stored: Tensors | None) -> _Measurement:
+def _take_first_item(chain: Chain, stored: StoredRequest) -> Tensors:
+    return unpad_texts(take_row(stored.inputs, 0), chain.signature.inputs)
+
+
+def _measure_calls(chain: Chain, transform: RecordTransform, stored: StoredRequest, members: int) -> _Measurement:
+    """Measure a saved `predict` on its stored outputs. Synthetic ones might never end its loops."""
+    item = _take_first_item(chain, stored)
+    counter = _SyntheticPredictor(chain, members)
+
+    def run() -> None:
+        outputs = (batch.outputs for batch in stored.batches)
+
+        def answer(call: MemberCall) -> Tensors:
+            share = 1 if call.members is None else len(call.members) / members
+            counter.rows += share * count_rows(call.rows)
+            return next(outputs, {})
+
+        run_record(transform, item, answer)
+
     try:
-        item = stored or make_example_item(chain)
+        seconds, count = _time_calls([run], counter, _MIN_SECONDS)
+    except (InvalidItemError, TransformError) as error:  # the stored check will report it
+        logger.warning("the transforms are not profiled, because they fail on a stored record: %s", error)
+        return _Measurement("it fails on a stored record", {1: 0.0})
+    item_bytes = sum(values.nbytes for values in item.values())
+    return _Measurement("a stored record", {1: seconds}, max(counter.rows / count, 1 / members), item_bytes)
+
+
+def _measure_example(chain: Chain, members: int, stored: StoredRequest | None) -> _Measurement:
+    try:
+        item = make_example_item(chain) if stored is None else _take_first_item(chain, stored)
         if item is not None:
             trim_heap()
             reset_peak_memory()  # the memory that generating the item took does not count

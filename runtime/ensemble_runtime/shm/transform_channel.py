@@ -10,6 +10,9 @@ arena, and the worker writes and reads only those that a message names::
 The worker ends each task with exactly one `Finished`, `Failed` or `Dropped`. Items and results travel on the socket,
 and rows never do. Messages are pickled, because both ends are children of one supervisor, and the socket has no name.
 
+With saved record functions, a task may be a **group** of small records from any requests. `Answered` then reports the
+outcome of each record, and the last one ends the task.
+
 With a memory budget, an `Estimate` comes first. It is a task of its own, which ends with `Estimated` in place of
 `Finished`, and the item may then start in another worker.
 """
@@ -68,6 +71,8 @@ class Start(NamedTuple):
     """If the result must have the members' disagreement: their weights in the request's version."""
     is_merged: bool = False
     """Whether it holds several requests. If it fails, the gateway starts each again, so the worker logs nothing."""
+    group: Sequence[Tensors] = ()
+    """The items of a group, in place of `inputs`."""
 
 
 class Offer(NamedTuple):
@@ -82,6 +87,10 @@ class Offer(NamedTuple):
     """An estimate of all rows of one item."""
     needs_members: bool = False
     """Whether the worker will read each member's own outputs."""
+    only: tuple[str, ...] | None = None
+    """The members that predict them, whose outputs the worker reads as those of `needs_members`; None for all."""
+    owners: Sequence[int | None] = ()
+    """In a group: the position of each row's record, if that is known."""
 
 
 class Fill(NamedTuple):
@@ -139,6 +148,15 @@ class Failed(NamedTuple):
     """In a task with several items, the index of one that causes the error."""
 
 
+class Answered(NamedTuple):
+    """Some records of a group have ended."""
+
+    task: int
+    outcomes: Mapping[int, Tensors | EnsembleError]
+    """By the position of each record."""
+    is_last: bool
+
+
 class Dropped(NamedTuple):
     """The end of a task after a `Drop`."""
 
@@ -146,7 +164,14 @@ class Dropped(NamedTuple):
 
 
 Command = Estimate | Start | Fill | Merge | Drop
-Reply = Estimated | Offer | Filled | Merged | Finished | Failed | Dropped
+Reply = Estimated | Offer | Filled | Merged | Finished | Failed | Answered | Dropped
+
+
+def ends_task(reply: Reply) -> bool:
+    """Return whether a reply is the last of its task."""
+    if isinstance(reply, Answered):
+        return reply.is_last
+    return not isinstance(reply, Offer | Filled | Merged)
 
 
 def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:

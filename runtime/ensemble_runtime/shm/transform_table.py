@@ -48,6 +48,7 @@ class TransformTable:
         self.rows = allocator.words(count)
         self.cpu_nanoseconds = allocator.words(count)
         self.errors = allocator.words(count)
+        self.original_calls = allocator.words(count)
         self.load_errors = [SharedText(allocator.bytes(_ERROR_BYTES)) for _ in range(count)]
         # The gateway.
         self.requests = allocator.words(self._gateways)

@@ -219,6 +219,7 @@ def select_columns(
     if unknown := [name for name in chosen if name not in arrays]:
         raise DataError(f"--columns: there is no '{unknown[0]}'; the data has {format_names(arrays)}")
     columns = {name: arrays[name] for name in chosen or arrays}
+    _reject_json_only_keys(inputs, columns)
     by_input_name = find_columns([tensor.name for tensor in inputs], columns)
     parts = {x.name: _find_input(x, columns, by_input_name.get(x.name)) for x in inputs}
     if not all(parts.values()):
@@ -238,6 +239,17 @@ def select_columns(
                 f"the data does not name the columns of '{x.name}'; taken by position: {format_names(x.columns or ())}"
             )
     return parts
+
+
+def _reject_json_only_keys(inputs: Sequence[TableInput], names: Collection[str]) -> None:
+    """Ignoring such a column would give the result of another record."""
+    for tensor in inputs:
+        for key in getattr(tensor, "json_only_keys", None) or ():
+            if key in names:
+                raise DataError(
+                    f"data: the saved functions read '{key}', which no input holds; send JSON records to `:predict`, "
+                    "or add the key to `data`, and save the ensemble again"
+                )
 
 
 def _can_take_by_position(tensor: TableInput, chosen: Sequence[str]) -> bool:

@@ -121,6 +121,11 @@ def load_value(name: str, value_type: ValueType, text: str) -> Any:
         if text.lstrip().startswith(("[", "{", '"')):
             raise ValueError(f"{name}: not valid JSON: {error}") from None
         value = None if text in ("", NULL_TEXT) else text  # in a CSV cell, a string has no quotes
+    return restore_value(name, value_type, value)
+
+
+def restore_value(name: str, value_type: ValueType, value: Any) -> Any:
+    """Like `load_value`, for parsed JSON."""
     return _restore(value, value_type, name, MAX_DEPTH)
 
 

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Combination
 from ensemble_runtime.config.transforms.base import ItemSignature, TransformOptions, format_member_output
+from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.errors import EnsembleError
 
 Array = NDArray[Any]
@@ -62,6 +63,8 @@ class TransformContext:
     """The number of cores that it may use."""
     example_shape: tuple[int, ...] | None = None
     """For `Transform.make_example`: the manifest's `objective.itemShape`, such as a photo's height and width."""
+    ensemble: Transformable | None = None
+    """The ensemble at the time of loading. An in-place update may change its members and weights afterwards."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,9 +186,9 @@ class BatchTransform(Transform[OptionsT]):
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """Process one item as a batch."""
-        inputs = _add_batch_axis(item)
+        inputs = add_batch_axis(item)
         part = take_row(self.preprocess(inputs), 0)
-        return PostprocessedPart(part, lambda outputs: take_row(self.merge(inputs, _add_batch_axis(outputs)), 0))
+        return PostprocessedPart(part, lambda outputs: take_row(self.merge(inputs, add_batch_axis(outputs)), 0))
 
 
 class OnePart(Split):
@@ -231,5 +234,6 @@ def slice_rows(batch: Tensors, first: int, count: int) -> Tensors:
     return {name: values[first : first + count] for name, values in batch.items()}
 
 
-def _add_batch_axis(tensors: Tensors) -> Tensors:
+def add_batch_axis(tensors: Tensors) -> Tensors:
+    """Return one row as a batch of views."""
     return {name: values[np.newaxis] for name, values in tensors.items()}

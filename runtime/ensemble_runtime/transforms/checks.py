@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
+from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError
@@ -70,6 +71,13 @@ def _check_shape(place: str, shape: tuple[int, ...], spec: ItemSpec, rows: int |
         raise TransformError(f"{place}: got the shape {list(shape)}, expected {list(expected)}")
 
 
+def has_shape(shape: tuple[int, ...], spec: ItemSpec) -> bool:
+    """Return whether the shape of one row is that of a spec, with any size in its variable dimensions."""
+    if len(shape) != len(spec.shape):
+        return False
+    return all(declared in (-1, size) for size, declared in zip(shape, spec.shape, strict=True))
+
+
 def check_row_lengths(tensors: Tensors, specs: Iterable[ItemSpec]) -> None:
     """Check that the variable dimensions of a row, or of a batch of rows, fit into the arena.
 
@@ -95,12 +103,21 @@ def _convert_text(place: str, values: Array, spec: ItemSpec) -> Array:
     if values.dtype.kind in "UO":
         texts = [text.encode() if isinstance(text, str) else text for text in values.ravel().tolist()]
         if all(isinstance(text, bytes) for text in texts):
+            # One long text would pad all others of its batch.
+            if values.dtype.hasobject and spec.itemsize > MAX_PADDED_TEXT_BYTES:
+                _check_text_size(place, max(map(len, texts), default=0), spec)
+                return np.array(texts, object).reshape(values.shape)
             values = np.array(texts, np.bytes_).reshape(values.shape)
     if values.dtype.kind != "S":
         raise TransformError(f"{place}: got {values.dtype}, expected text")
-    if values.itemsize > spec.itemsize and np.char.str_len(values).max(initial=0) > spec.itemsize:
-        raise InvalidItemError(f"{place}: a text is longer than `maxBytes`, {spec.itemsize}; shorten it")
+    if values.itemsize > spec.itemsize:
+        _check_text_size(place, np.char.str_len(values).max(initial=0), spec)
     return values
+
+
+def _check_text_size(place: str, size: int, spec: ItemSpec) -> None:
+    if size > spec.itemsize:
+        raise InvalidItemError(f"{place}: a text is longer than `maxBytes`, {spec.itemsize}; shorten it")
 
 
 def _convert_numbers(place: str, values: Array, spec: ItemSpec) -> Array:

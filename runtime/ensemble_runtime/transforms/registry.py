@@ -73,6 +73,7 @@ def load_chain(
             combination=ensemble.combination,
             members=members if options.names_members else (),
             threads=threads,
+            ensemble=ensemble,
             example_shape=example_shape if index == 0 else None,
         )
         transforms.append(_create_transform(f"transforms[{index}]", options, context))

@@ -126,9 +126,14 @@ def round_to_bf16(numbers: Array) -> Array:
     return from_bf16(to_bf16(numbers).data.cast("B")).reshape(numbers.shape)
 
 
+def measure_elements(array: Array) -> int:
+    """Return the bytes of an array, with those of its unpadded texts."""
+    return array.nbytes + sum(map(len, array.flat)) if array.dtype.hasobject else array.nbytes
+
+
 def encode_elements(array: Array) -> bytes:
     """Encode texts, or FP32 values as BF16, for a binary tensor."""
-    if array.dtype.kind != "S":
+    if array.dtype.kind not in "SO":
         return to_bf16(array).tobytes()
     texts = array.ravel()
     return b"".join(encode_texts(texts[at : at + _CHUNK_TEXTS].tolist()) for at in range(0, texts.size, _CHUNK_TEXTS))
@@ -137,5 +142,5 @@ def encode_elements(array: Array) -> bytes:
 def to_json_elements(array: Array) -> Array | list[str]:
     """Return texts as strings, or FP32 values rounded to BF16, for a JSON tensor."""
     return (
-        [text.decode() for text in array.ravel().tolist()] if array.dtype.kind == "S" else round_to_bf16(array.ravel())
+        [text.decode() for text in array.ravel().tolist()] if array.dtype.kind in "SO" else round_to_bf16(array.ravel())
     )

@@ -8,6 +8,7 @@ from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.records import MemberCall, find_predict_function, run_record
 from ensemble_runtime.transforms.sampling import unpad_texts
 
 
@@ -55,8 +56,20 @@ class Replay:
         if chain.is_batched:
             steps = chain.list_step_inputs(inputs)
             return chain.postprocess(self._predict(steps[-1]), steps)
-        result = chain.run(take_row(inputs, 0), self._predict, batch_size=1)
+        predict_function = find_predict_function(chain)
+        if predict_function is None:
+            result = chain.run(take_row(inputs, 0), self._predict, batch_size=1)
+        else:
+            result = run_record(predict_function, take_row(inputs, 0), self._answer_call)
         return {name: values[np.newaxis].copy() for name, values in result.items()}
+
+    def _answer_call(self, call: MemberCall) -> Tensors:
+        """A call has only the inputs of its own members, so the stored rows supply the others."""
+        first = len(self.rows)
+        outputs = self._predict(call.rows)
+        for position in range(first, len(self.rows)):
+            self.rows[position] = {**self.stored_rows[position], **self.rows[position]}
+        return outputs
 
     def _predict(self, inputs: Tensors, member: str | None = None) -> Tensors:
         first = len(self.rows)

@@ -1273,8 +1273,9 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
-                      'batched', 'postprocess'].filter(name, dyn(self).options[?name].hasValue()).size()
-                    message: unknown option; Functions has inputs, outputs, batched, postprocess
+                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'named_results', 'sent_records'].filter(name,
+                      dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1356,6 +1357,9 @@ spec:
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
 
+                        - inputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
+                        holds. A table with one is rejected.
+
                         - outputs <array>: The results of `combine` or `postprocess`, if there is one.
 
                         - outputs[].*: The fields of `spec.inputs`, and the following.
@@ -1369,9 +1373,20 @@ spec:
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
 
+                        - outputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
+                        holds. A table with one is rejected.
+
                         - batched <boolean>: The functions run once for the records of many requests. Default: false.
 
                         - postprocess <boolean>: The last function gets the rule''s output, and not each member''s. Default:
+                        false.
+
+                        - predict <boolean>: One function calls the members, and returns the results. Default: false.
+
+                        - namedResults <boolean>: `predict` returns a mapping, so even a single output has its name. Default:
+                        false.
+
+                        - sentRecords <boolean>: The functions get the records of a JSON request as they were sent. Default:
                         false.
 
 
@@ -1448,6 +1463,9 @@ spec:
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
 
+                        - inputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
+                        holds. A table with one is rejected.
+
                         - outputs <array>: The outputs of an item. Default: those of its parts.
 
                         - outputs[].*: The fields of `spec.inputs`, and the following.
@@ -1460,6 +1478,9 @@ spec:
                         - outputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
+
+                        - outputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
+                        holds. A table with one is rejected.
 
                         - batched <boolean>: The class is a `BatchTransform`. Default: false.
 
@@ -1509,6 +1530,9 @@ spec:
                         - inputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
+
+                        - inputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
+                        holds. A table with one is rejected.
 
                         - predictor <string>: The predictor''s folder, relative to the file `generator`. Only `ensemblectl
                         verify` reads it.

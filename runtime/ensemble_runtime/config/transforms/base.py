@@ -14,6 +14,8 @@ from pydantic import StringConstraints, model_validator
 from ensemble_runtime.config.base import ColumnType, Schema, optional
 from ensemble_runtime.config.member import TensorSpec
 
+MAX_JSON_ONLY_KEYS = 64
+
 _MediaType = Annotated[str, StringConstraints(pattern=r"^[a-z]+/[a-z0-9.+*-]+$", max_length=128)]
 
 
@@ -40,6 +42,11 @@ class ItemSpec(TensorSpec):
     encoding: Literal["JSON"] | None = optional(
         "Each element is the text of a JSON value, such as a list of objects. `:predict` and `/invocations` take and "
         "return the value itself. An input needs Text columns, and an output the datatype BYTES and the shape []."
+    )
+    json_only_keys: tuple[str, ...] | None = optional(
+        "For an input: keys that saved functions read, and that no tensor holds. A table with one is rejected.",
+        min_length=1,
+        max_length=MAX_JSON_ONLY_KEYS,
     )
 
     @model_validator(mode="after")

@@ -8,15 +8,16 @@ from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, Tra
 
 FUNCTIONS_ROLE = "functions"
 RESULTS_ROLE = "results"
+ORIGINALS_ROLE = "originals"
 
 
 class FunctionsOptions(TransformOptions):
     """Runs the file `functions` of `ensemblectl.save`. Only folders of release 0.6.0 have the file `results`."""
 
     type_name = "Functions"
-    implementation = "ensemble_runtime.functions.transform:load_functions"
+    implementation = "ensemble_runtime.functions.loading:load_functions"
     required_files = (FUNCTIONS_ROLE,)
-    optional_files = (RESULTS_ROLE,)
+    optional_files = (RESULTS_ROLE, ORIGINALS_ROLE)
     runs_code = True
     has_expensive_calls = True
     overlaps_batches = True
@@ -27,6 +28,9 @@ class FunctionsOptions(TransformOptions):
     )
     batched: bool = Field(False, description="The functions run once for the records of many requests.")
     postprocess: bool = Field(False, description="The last function gets the rule's output, and not each member's.")
+    predict: bool = Field(False, description="One function calls the members, and returns the results.")
+    named_results: bool = Field(False, description="`predict` returns a mapping, so even a single output has its name.")
+    sent_records: bool = Field(False, description="The functions get the records of a JSON request as they were sent.")
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
@@ -34,6 +38,8 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("files differ in size and cannot be batched; remove `batched`")
         if self.postprocess and self.outputs is None:
             raise ValueError("`postprocess` needs `outputs`; save the ensemble again")
+        if self.batched and (self.predict or self.sent_records):
+            raise ValueError("`batched` excludes `predict` and `sentRecords`; save the ensemble again")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)
 
     @property
@@ -49,6 +55,8 @@ class FunctionsOptions(TransformOptions):
     @property
     def last_function(self) -> str:
         """The name of the function that returns the results."""
+        if self.predict:
+            return "predict"
         return "postprocess" if self.postprocess else "combine"
 
     def returns_members(self, parts: ItemSignature) -> bool:

@@ -164,10 +164,22 @@ def keeps_outputs(ensemble: Transformable) -> bool:
     return all(transform.parse_options().keeps_outputs(parts) for transform, parts in steps)
 
 
+def find_functions_options(ensemble: Transformable) -> FunctionsOptions | None:
+    """Return the options of the saved functions that receive the request's items, if there are any."""
+    options = ensemble.transforms[0].parse_options() if ensemble.transforms else None
+    return options if isinstance(options, FunctionsOptions) else None
+
+
+def runs_records(ensemble: Transformable) -> bool:
+    """Return whether the only transform is a `RecordTransform`: saved functions whose tasks are single records."""
+    options = find_functions_options(ensemble)
+    return options is not None and not options.batched and len(ensemble.transforms or ()) == 1
+
+
 def has_postprocess(ensemble: Transformable) -> bool:
     """Return whether the results are those of a saved function that follows the rule."""
-    options = ensemble.transforms[0].parse_options() if ensemble.transforms else None
-    return isinstance(options, FunctionsOptions) and options.postprocess
+    options = find_functions_options(ensemble)
+    return options is not None and options.postprocess
 
 
 def can_return_members(ensemble: Transformable) -> bool:
@@ -239,6 +251,9 @@ def _check_member_readers(ensemble: Transformable) -> Iterator[FieldError]:
     for index, parts in enumerate(derive_signatures(ensemble)[1:]):
         if has_reader and not options[index].returns_members(parts):
             yield ("transforms", index), "it merges the outputs, but an earlier transform reads those of each member"
+        calls_members = getattr(options[index], "predict", False) and isinstance(options[index], FunctionsOptions)
+        if calls_members and len(options) > 1:
+            yield ("transforms", index), "a saved `predict` must be the only transform; move the others into it"
         has_reader = has_reader or options[index].reads_members
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 import numpy as np
@@ -13,8 +14,9 @@ from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import TaskResult
 from ensemble_runtime.dispatch.stage.tasks import Chunk, Task
-from ensemble_runtime.shm.transform_channel import Merge, Start
+from ensemble_runtime.shm.transform_channel import Merge, Shapes, Start
 from ensemble_runtime.transforms.base import Array, Tensors
+from ensemble_runtime.transforms.records import ON_ORIGINALS
 
 _MAX_INLINE_BYTES = 2**22
 """Copying this much takes a few milliseconds."""
@@ -32,9 +34,10 @@ def derive_row_options(chunk: Chunk, now: float, *, overtakes: bool) -> RequestO
         outputs=None,
         individually=job.options.individually or chunk.needs_members,
     )
-    if chunk.member is None:
+    only = chunk.only if chunk.member is None else (chunk.member,)
+    if only is None:
         return options
-    members = expand_fused_groups(job.pipeline.config, [chunk.member])
+    members = expand_fused_groups(job.pipeline.config, only)
     return replace(options, only=members, min_members=len(members), individually=True)
 
 
@@ -42,6 +45,8 @@ def describe_outputs(chunk: Chunk) -> Merge:
     """Return the command with which a worker reads the outputs of a predicted chunk."""
     lease = chunk.lease
     config = chunk.task.job.pipeline.config
+    if chunk.only is not None:
+        return Merge(chunk.task.number, lease.base, lease.rows, (), None, _list_member_shapes(chunk, chunk.only))
     shapes = []
     for index, spec in enumerate(config.outputs):
         if chunk.member is None:
@@ -50,11 +55,17 @@ def describe_outputs(chunk: Chunk) -> Merge:
             shapes.append(() if spec.is_derived else lease.member_output(chunk.member, index).shape[1:])
     member_shapes = {}
     if chunk.needs_members and chunk.member is None:
-        for member in config.members:
-            if not member.shadow and member.name not in chunk.missing:
-                outputs = [lease.member_output(member.name, index) for index in range(len(config.outputs))]
-                member_shapes[member.name] = tuple(values.shape[1:] for values in outputs)
+        member_shapes = _list_member_shapes(chunk, [member.name for member in config.members if not member.shadow])
     return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member, member_shapes)
+
+
+def _list_member_shapes(chunk: Chunk, members: Iterable[str]) -> dict[str, Shapes]:
+    outputs = range(len(chunk.task.job.pipeline.config.outputs))
+    shapes = {}
+    for member in members:
+        if member not in chunk.missing:
+            shapes[member] = tuple(chunk.lease.member_output(member, index).shape[1:] for index in outputs)
+    return shapes
 
 
 def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool, compares_rows: bool) -> Start:
@@ -62,12 +73,21 @@ def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool, compares_r
     job = task.job
     options = job.options
     start = Start(task.number, task.inputs, job.wanted, max_rows, options.request_id, is_merged=bool(job.requests))
+    if task.is_group:
+        return start._replace(group=[record.inputs for record in job.records.values()])
+    if task.uses_originals:
+        return start._replace(wanted=job.wanted | {ON_ORIGINALS})
     compares_results = options.disagreement and not compares_rows
     if keeps_outputs or not (options.individually or compares_results):
         return start
+    return _want_member_outputs(start, task, compares_results=compares_results)
+
+
+def _want_member_outputs(start: Start, task: Task, *, compares_results: bool) -> Start:
+    job = task.job
     config = job.pipeline.config
     weights = {member.name: member.weight for member in config.members if not member.shadow}
-    names = set(job.wanted) if options.individually else set()
+    names = set(job.wanted) if job.options.individually else set()
     if compares_results:
         names.add(config.outputs[compared_output(config.outputs) or 0].name)
     wanted = job.wanted | {format_member_output(name, member) for name in names for member in weights}
@@ -126,9 +146,19 @@ def copy_result(chunk: Chunk, outcome: Outcome, *, is_batched: bool) -> TaskResu
 
 def record_unknown_categories(chunk: Chunk, *, is_batched: bool) -> None:
     """Attribute the unknown categories in a chunk's rows to the items of its request."""
-    task = chunk.task
     for member, columns in chunk.lease.read_unknown_categories(is_counted=True).items():
-        recorded = task.job.lease.unknown_categories.setdefault(member, {})
         for column, rows in columns.items():
-            items = [task.first_item + row for row in rows] if is_batched else [task.first_item]
-            recorded.setdefault(column, []).extend(items)
+            for row in rows:
+                task = _find_owner(chunk, row)
+                if task is None:
+                    continue
+                item = task.first_item + row if is_batched else task.first_item
+                task.job.lease.unknown_categories.setdefault(member, {}).setdefault(column, []).append(item)
+
+
+def _find_owner(chunk: Chunk, row: int) -> Task | None:
+    """Return the task whose item has made a row, unless that is unknown or has ended."""
+    if not chunk.task.is_group:
+        return chunk.task
+    position = chunk.owners[row]
+    return None if position is None else chunk.task.job.records.get(position)

@@ -14,7 +14,10 @@ from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.stage.item_format import InputShapes, ItemFormat
 from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX
-from ensemble_runtime.transforms.base import Array, Tensors, slice_rows, take_row
+from ensemble_runtime.tables.sent_records import SENT_RECORD
+from ensemble_runtime.transforms.base import Array, Tensors, add_batch_axis, slice_rows, take_row
+from ensemble_runtime.transforms.records import WHOLE_RESULT, measure_whole_result
+from ensemble_runtime.util.wire_elements import measure_elements
 
 _FILE_LENGTH = struct.Struct("<I")
 
@@ -47,8 +50,10 @@ class TaskResult:
     @property
     def size(self) -> int:
         """The size of the outputs in bytes."""
+        if WHOLE_RESULT in self.outputs:
+            return sum(map(measure_whole_result, self.outputs[WHOLE_RESULT].flat))
         groups = (self.outputs, *self.member_outputs.values())
-        return sum(values.nbytes for tensors in groups for values in tensors.values())
+        return sum(measure_elements(values) for tensors in groups for values in tensors.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +63,8 @@ class Item:
     shapes: InputShapes
     inputs: Sequence[Array]
     """Its part of each `ItemLease.input`."""
+    record: bytes | None = None
+    """Its part of `ItemLease.records`."""
 
     @property
     def sizes(self) -> list[int]:
@@ -89,6 +96,10 @@ class ItemLease:
         self.shapes = shapes
         self._padded_shapes = shapes
         self.size = size
+        self.records: Sequence[bytes] = ()
+        """Each item as it was sent. The lease then has only the first inputs of the signature, if any."""
+        self.accepts_whole_results = False
+        """Whether a task's result may be `WHOLE_RESULT` in place of its outputs."""
         self.progress = 0.0
         """The fraction of the rows that have been predicted and merged."""
         self.results: dict[int, TaskResult] = {}
@@ -100,6 +111,7 @@ class ItemLease:
         self.is_released = False
         self._format = item_format
         self._signature = item_format.signature
+        self._input_specs = item_format.signature.inputs[: len(shapes)]
         self._is_batched = item_format.is_batched
         self._item_shapes: Mapping[str, Sequence[tuple[int, ...]]] = {}
         self._inputs = inputs
@@ -115,6 +127,15 @@ class ItemLease:
         size = sum(lease.size for lease in leases)
         return ItemLease(first._format, items, first.shapes, inputs, size)
 
+    def make_placeholder(self) -> ItemLease:
+        """Return a lease of one item without inputs, for a job that is no request."""
+        return ItemLease(self._format, 1, (), (), 0)
+
+    @property
+    def has_whole_results(self) -> bool:
+        """Whether some result does not fit the outputs. Only `list_result_batches` can then read the results."""
+        return any(WHOLE_RESULT in result.outputs for result in self.results.values())
+
     @property
     def is_one_batch(self) -> bool:
         """Whether its inputs are those of a single task, without padding."""
@@ -124,7 +145,7 @@ class ItemLease:
         """Declare some inputs as padded, with the shape of each item. Each item is then a task, without the padding."""
         self._item_shapes = shapes
         self.task_items = 1
-        pairs = zip(self._signature.inputs, self.shapes, strict=True)
+        pairs = zip(self._input_specs, self.shapes, strict=True)
         self.shapes = [shapes[spec.name][0] if spec.name in shapes else shape for spec, shape in pairs]
 
     def input(self, index: int) -> memoryview:
@@ -145,10 +166,11 @@ class ItemLease:
             else:
                 size = len(data) // self.rows
                 inputs.append(data[index * size : (index + 1) * size])
-        return Item(tuple(self.shapes), inputs)
+        return Item(tuple(self.shapes), inputs, self.records[index] if self.records else None)
 
     def write_items(self, items: Sequence[Item]) -> None:
         """Fill the inputs with items of other leases."""
+        self.records = [item.record for item in items if item.record is not None]
         for index, data in enumerate(self._inputs):
             np.concatenate([item.inputs[index] for item in items], out=data)
 
@@ -164,11 +186,13 @@ class ItemLease:
     def _split_inputs(self) -> list[Tensors]:
         tensors = {}
         files = {}
-        for spec, shape, data in zip(self._signature.inputs, self._padded_shapes, self._inputs, strict=True):
+        for spec, shape, data in zip(self._input_specs, self._padded_shapes, self._inputs, strict=True):
             if shape is None:
                 files[spec.name] = list(_split_files(data))
             else:
                 tensors[spec.name] = data.view(spec.numpy).reshape(self.rows, *shape)
+        if self.records:
+            files[SENT_RECORD] = [np.frombuffer(record, np.uint8) for record in self.records]
         if self._is_batched and self.rows <= self.task_items:
             return [tensors]
         if self._is_batched:
@@ -182,6 +206,11 @@ class ItemLease:
             return self.results[0].outputs[name]
         values = [result.outputs[name] for result in self._list_results()]
         return _join_slices(values) if self._is_batched else values
+
+    def list_result_batches(self) -> Iterator[Tensors]:
+        """Yield the result of each task, with a batch axis."""
+        for result in self._list_results():
+            yield result.outputs if self._is_batched else add_batch_axis(result.outputs)
 
     def member_output(self, member: str, index: int) -> Sequence[Array] | Array:
         """Like `output`, for one member."""

@@ -40,7 +40,7 @@ def group_requests(jobs: Iterable[Job], max_rows: int) -> Iterator[list[Job]]:
         if not _can_merge(job):
             yield [job]
             continue
-        key = _get_merge_key(job)
+        key = (get_merge_key(job), tuple(job.lease.shapes))
         if key in groups and rows[key] + job.lease.rows > max_rows:
             yield groups.pop(key)
             del rows[key]
@@ -54,18 +54,24 @@ def _can_merge(job: Job) -> bool:
     is_small = lease.rows < _MAX_REQUEST_ROWS and lease.size <= _MAX_REQUEST_BYTES
     if not is_small or not lease.is_one_batch or job.runs_alone:
         return False
+    return can_share_rows(job)
+
+
+def can_share_rows(job: Job) -> bool:
+    """Return whether a request's rows may be in one lease with those of others that have its `get_merge_key`."""
     options = job.options
-    is_observed = options.trace is not None or lease.on_predicted is not None
+    is_observed = options.trace is not None or job.lease.on_predicted is not None
     # With a quorum or a cascade, the response names the members that have processed its own rows.
     config = job.pipeline.config
     has_quorum = config.serving.quorum is not None or options.deadline is not None or options.min_members is not None
     return not (is_observed or has_quorum or config.combination.cascade is not None)
 
 
-def _get_merge_key(job: Job) -> Hashable:
+def get_merge_key(job: Job) -> Hashable:
+    """Return the settings that merged requests have in common."""
     options = job.options
     settings = (options.priority, options.timeout, options.disagreement, options.individually)
-    return id(job.pipeline), job.wanted, settings, tuple(job.lease.shapes)
+    return id(job.pipeline), job.wanted, settings
 
 
 def copy_share(merged: ItemLease, first: int, lease: ItemLease) -> None:

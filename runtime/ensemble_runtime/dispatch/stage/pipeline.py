@@ -25,6 +25,7 @@ from ensemble_runtime.dispatch.stage.scheduler import StageScheduler
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import TransformLink
 from ensemble_runtime.shm.transform_table import WORKER_SETS
+from ensemble_runtime.transforms.records import WHOLE_RESULT
 
 _SMALL_REQUEST_BYTES = 2**18
 """Such requests do not wait for the memory that large ones hold. `serving.queueRequests` bounds them."""
@@ -40,7 +41,11 @@ def _has_sliced_requests(config: RuntimeConfig) -> bool:
     return is_batched(config.transforms or ()) and is_table(signature.inputs) and can_join_results
 
 
-def _name_outputs(signature: ItemSignature, indices: tuple[int, ...] | None) -> frozenset[str]:
+def _name_outputs(
+    signature: ItemSignature, indices: tuple[int, ...] | None, accepts_whole_results: bool
+) -> frozenset[str]:
+    if accepts_whole_results:
+        return signature.default_outputs | {WHOLE_RESULT}
     if indices is None:
         return signature.default_outputs
     return frozenset(signature.outputs[index].name for index in indices)
@@ -91,7 +96,9 @@ class TransformStage:
                 return True
         return False
 
-    def lease(self, items: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
+    def lease(
+        self, items: int, shapes: InputShapes, sizes: Sequence[int] = (), records: Sequence[bytes] = ()
+    ) -> ItemLease:
         """Allocate memory for the inputs of a request. `sizes` has the bytes of files and unpadded texts.
 
         Raises:
@@ -101,7 +108,7 @@ class TransformStage:
         if items > self.max_items:
             raise RequestTooLargeError(f"{items} items exceed the limit per request of {self.max_items}")
         sizes = self._format.measure_inputs(items, shapes, sizes)
-        size = sum(sizes)
+        size = sum(sizes) + sum(map(len, records))
         if size > self._budget:
             raise RequestTooLargeError(
                 f"the inputs need {size >> 20} MiB, expected at most {self._budget >> 20}; send fewer items, or raise "
@@ -112,6 +119,7 @@ class TransformStage:
         if size > _SMALL_REQUEST_BYTES and self._held_bytes + size > self._budget:
             raise OverloadedError(f"items of {self._held_bytes >> 20} MiB are waiting; try again later", _RETRY_AFTER)
         lease = ItemLease(self._format, items, shapes, self._format.allocate(items, shapes, sizes), size)
+        lease.records = records
         self._count(1, size)
         return lease
 
@@ -156,13 +164,15 @@ class ItemPipeline:
         """See `port.Pipeline.in_flight`."""
         return self._stage.in_flight
 
-    def lease(self, rows: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
+    def lease(
+        self, rows: int, shapes: InputShapes, sizes: Sequence[int] = (), records: Sequence[bytes] = ()
+    ) -> ItemLease:
         """See `TransformStage.lease`."""
-        return self._stage.lease(rows, shapes, sizes)
+        return self._stage.lease(rows, shapes, sizes, records)
 
     def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
-        wanted = self._name_outputs(options.outputs)
+        wanted = self._name_outputs(options.outputs, lease.accepts_whole_results)
         if self._stage.on_answered is not None and not options.is_background:
             done = partial(self._report_outcome, lease, done)
         self._scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)

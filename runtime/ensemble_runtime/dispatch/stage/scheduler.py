@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config.transforms.spec import (
+    find_functions_options,
     get_memory_budget,
     has_postprocess,
     is_batched,
@@ -35,6 +36,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     read_result,
     record_unknown_categories,
 )
+from ensemble_runtime.dispatch.stage.groups import RecordGrouper, can_group_records, create_group, leave_group
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
@@ -43,6 +45,7 @@ from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_channel import (
+    Answered,
     Drop,
     Estimate,
     Estimated,
@@ -53,8 +56,10 @@ from ensemble_runtime.shm.transform_channel import (
     Merged,
     Offer,
     Reply,
+    ends_task,
 )
 from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
+from ensemble_runtime.transforms.records import WorkerBusyError
 
 logger = logging.getLogger(__name__)
 
@@ -95,6 +100,9 @@ class StageScheduler:
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
         self._batcher = JobBatcher(arena, max_rows) if self._is_batched else None
+        self._grouper = RecordGrouper(self._queue, self._table) if can_group_records(config) else None
+        functions = find_functions_options(config)
+        self._has_predict = functions is not None and functions.predict
         self._collection_timer: asyncio.TimerHandle | None = None
         self._workers: list[WorkerConnection] = []
         self._connecting: set[asyncio.Task[None]] = set()
@@ -146,7 +154,8 @@ class StageScheduler:
             self._remove_job(job)
 
     def _expire(self, job: Job, *, is_final: bool = False) -> None:
-        tasks = (job.merged_job or job).tasks
+        tasks = list((job.merged_job or job).tasks)
+        tasks += [task.group.tasks[0] for task in job.tasks if task.group is not None]
         is_predicting = any(chunk.state is ChunkState.PREDICTING for task in tasks for chunk in task.chunks)
         if is_predicting and not is_final:
             job.timer = self._loop.call_later(_MEMBER_TIMEOUT_GRACE, partial(self._expire, job, is_final=True))
@@ -207,9 +216,7 @@ class StageScheduler:
                 copy_share(merged, first, job.lease)
                 self._end_job(job, outcome)
                 continue
-            timeout = job.options.timeout or job.pipeline.config.serving.timeout_ms / 1000
-            is_late = now + _TIMER_RESOLUTION_SECONDS >= job.arrival + timeout
-            if outcome.verdict is Verdict.TIMED_OUT and is_late:
+            if outcome.verdict is Verdict.TIMED_OUT and job.is_due(now + _TIMER_RESOLUTION_SECONDS):
                 self._end_job(job, outcome)
             else:
                 job.runs_alone = True
@@ -222,6 +229,65 @@ class StageScheduler:
         del merged.requests[job]
         if not merged.requests:
             self._remove_job(merged)
+
+    # -- groups of records ---------------------------------------------------------------------------------------------
+
+    def _start_groups(self, grouper: RecordGrouper, workers: list[WorkerConnection]) -> None:
+        """Give each available worker a group. Any other record starts by itself when its turn comes."""
+        if self._collection_timer is not None:
+            self._collection_timer.cancel()
+        now = self._loop.time()
+        while True:
+            for records, worker in grouper.assign(workers, now):
+                is_alone = len(records) == 1
+                task = records[0] if is_alone else create_group(next(self._numbers), records, self._dissolve_group)
+                self._start_task(task, worker)
+            if grouper.has_small_record():
+                break
+            assignment = next(self._queue.assign(workers), None)
+            if assignment is None:
+                return
+            self._start_task(*assignment)
+        delays = [worker.busy_until - now for worker in workers if worker.busy_until > now]
+        if delays:
+            delay = min(delays) + _TIMER_RESOLUTION_SECONDS
+            self._collection_timer = self._loop.call_later(delay, self._request_step)
+
+    def _end_records(self, group: Job, answered: Answered) -> None:
+        for position, outcome in answered.outcomes.items():
+            record = group.records.pop(position, None)
+            if record is None:  # its request has ended
+                continue
+            record.group = None
+            if isinstance(outcome, EnsembleError):
+                self._handle_error(record, outcome)
+            else:
+                self._finish_task(record, TaskResult(outcome))
+        if not group.records:
+            self._remove_job(group)
+
+    def _dissolve_group(self, records: dict[int, Task], outcome: Outcome) -> None:
+        for record in records.values():
+            record.group = None
+        soon = self._loop.time() + _TIMER_RESOLUTION_SECONDS
+        for record in records.values():
+            if record.state is TaskState.ENDED:  # its request has just timed out
+                continue
+            if outcome.verdict is Verdict.TIMED_OUT and record.job.is_due(soon):
+                self._end_job(record.job, outcome)
+            else:
+                self._restart_task(record)
+
+    def _restart_task(self, task: Task, *, uses_originals: bool = False) -> None:
+        """Queue a record again as a new task, because its worker may not have ended the old one yet."""
+        job = task.job
+        self._set_progress(task, 0.0)
+        self._abandon_task(task)
+        restarted = Task(next(self._numbers), job, task.first_item, task.inputs, runs_alone=True)
+        restarted.uses_originals = uses_originals or task.uses_originals
+        job.tasks[task.first_item] = restarted
+        job.unstarted.appendleft(restarted)
+        self._queue.add(job)
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 
@@ -268,8 +334,17 @@ class StageScheduler:
             item += task.first_item
         self._end_job(task.job, Outcome(verdict, {}, message=message, item=item))
 
+    def _handle_error(self, task: Task, error: EnsembleError, item: int | None = None) -> None:
+        if isinstance(error, WorkerBusyError) and not task.is_group:
+            self._restart_task(task)
+        else:
+            self._fail_task(task, _VERDICTS.get(type(error), Verdict.TRANSFORM_FAILED), str(error), item)
+
     def _abandon_task(self, task: Task) -> None:
         task.state = TaskState.ENDED
+        empty_group = leave_group(task)
+        if empty_group is not None:
+            self._remove_job(empty_group)
         self._offers.pop(task, None)
         worker = self._worker_of.get(task)
         for chunk in list(task.chunks):
@@ -339,6 +414,9 @@ class StageScheduler:
         if self._batcher is not None:
             self._start_batches(self._batcher, [worker for worker in workers if not worker.is_preprocessing])
             return
+        if self._grouper is not None:
+            self._start_groups(self._grouper, workers)
+            return
         for task, worker in self._queue.assign(workers):
             self._start_task(task, worker)
 
@@ -380,7 +458,8 @@ class StageScheduler:
             rows = offer.rows if self._is_batched else min(offer.rows, self._window.count_allowed_rows(task, now))
             if not rows:
                 continue
-            chunk = Chunk(task, task.job.pipeline.lease(rows, offer.shapes), offer.member, offer.needs_members)
+            lease = task.job.pipeline.lease(rows, offer.shapes)
+            chunk = Chunk(task, lease, offer.member, offer.needs_members, offer.only, offer.owners)
             del self._offers[task]
             task.chunks.append(chunk)
             self._window.add(chunk)
@@ -407,20 +486,28 @@ class StageScheduler:
         self._window.record_activity(task, self._loop.time())
         self._request_step()
         if not outcome.answered:
-            self._end_job(task.job, outcome)
+            self._handle_failed_rows(task, outcome)
             return
         task.job.record_outcome(outcome)
         if task.job.lease.observer is not None:
-            has_all_members = chunk.member is None and not outcome.missing
+            has_all_members = chunk.member is None and chunk.only is None and not outcome.missing
             task.job.lease.observer.record_outputs(chunk.lease, has_all_members=has_all_members)
         if self._has_categories[0] and not task.job.options.is_background:
             record_unknown_categories(chunk, is_batched=self._is_batched)
-        if self._keeps_outputs:
+        if self._keeps_outputs and not task.is_group:
             if task.job.lease.on_predicted is not None:
                 task.job.lease.on_predicted(task.first_item, chunk.lease)
             self._copy_outputs(chunk, outcome)
         else:
             self._merge_predicted_chunks(task)
+
+    def _handle_failed_rows(self, task: Task, outcome: Outcome) -> None:
+        """An export may fail where its original model does not, and `predict` may catch a model's exception."""
+        is_client_record = self._has_predict and not task.is_group and not task.job.options.is_background
+        if is_client_record and outcome.verdict is Verdict.MEMBER_FAILED:
+            self._restart_task(task, uses_originals=True)
+        else:
+            self._end_job(task.job, outcome)
 
     def _merge_predicted_chunks(self, task: Task) -> None:
         for earliest in task.chunks:
@@ -469,8 +556,9 @@ class StageScheduler:
     def _handle_reply(self, worker: WorkerConnection, reply: Reply) -> None:
         task = worker.tasks[reply.task]
         self._request_step()
-        if not isinstance(reply, Offer | Filled | Merged):
+        if ends_task(reply):
             self._detach_task(task)
+            worker.record_end(reply)
         if task.state is TaskState.ENDED:
             return
         match reply:
@@ -488,9 +576,10 @@ class StageScheduler:
                 self._set_progress(task, reply.progress)
             case Finished() if reply.result is not None:
                 self._finish_task(task, read_result(task, reply.result, is_batched=self._is_batched))
+            case Answered():
+                self._end_records(task.job, reply)
             case Failed():
-                verdict = _VERDICTS.get(type(reply.error), Verdict.TRANSFORM_FAILED)
-                self._fail_task(task, verdict, str(reply.error), reply.item)
+                self._handle_error(task, reply.error, reply.item)
 
     def _detach_task(self, task: Task) -> None:
         """Record that a task's worker will write no more rows for it."""
@@ -511,7 +600,7 @@ class StageScheduler:
         for task in tasks:
             if task.state is TaskState.ENDED:
                 continue
-            if task.job.requests:  # the requests of a merged job then run alone
+            if task.job.requests or task.is_group:  # its requests or records then run alone
                 self._fail_task(task, Verdict.INTERRUPTED, "a transform worker has died")
                 continue
             for chunk in list(task.chunks):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
@@ -47,6 +47,13 @@ class Job:
     """For a request: the merged job that holds its rows now."""
     runs_alone: bool = False
     """Whether its merged job has failed."""
+    records: dict[int, Task] = field(default_factory=dict)
+    """For a group: its records that have not ended, by position; see `groups`."""
+
+    def is_due(self, time: float) -> bool:
+        """Return whether its timeout ends by some time."""
+        timeout = self.options.timeout or self.pipeline.config.serving.timeout_ms / 1000
+        return time >= self.arrival + timeout
 
     @property
     def next_rows(self) -> int:
@@ -108,6 +115,13 @@ class Task:
     """With `postprocess`: the members' disagreement on each predicted chunk, if the request asks for it."""
     drop_timer: asyncio.TimerHandle | None = None
     """Runs from its abandonment until its worker confirms that."""
+    group: Job | None = None
+    """For a record: the group that holds it now."""
+    is_group: bool = False
+    runs_alone: bool = False
+    """Whether it has been started again, and therefore joins no group."""
+    uses_originals: bool = False
+    """See `ON_ORIGINALS`."""
 
     @property
     def rows_in_flight(self) -> int:
@@ -146,6 +160,10 @@ class Chunk:
     """The only member that predicts them; None for all."""
     needs_members: bool = False
     """See `Offer.needs_members`."""
+    only: tuple[str, ...] | None = None
+    """See `Offer.only`."""
+    owners: Sequence[int | None] = ()
+    """See `Offer.owners`."""
     state: ChunkState = ChunkState.FILLING
     missing: Collection[str] = ()
     """The members that are not in its outcome."""

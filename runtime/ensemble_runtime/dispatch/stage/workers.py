@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple, cast
 
 from ensemble_runtime.dispatch.stage.tasks import Job, Task, TaskState
-from ensemble_runtime.shm.transform_channel import Command, FrameDecoder, Reply, encode_frame
+from ensemble_runtime.shm.transform_channel import Command, Failed, FrameDecoder, Reply, encode_frame
+from ensemble_runtime.transforms.records import WorkerBusyError
 
 _MAX_TASKS = 64
 """The items in one worker. Most of them only wait for their rows."""
@@ -44,6 +45,10 @@ class WorkerConnection(asyncio.Protocol):
         self.tasks: dict[int, Task] = {}
         """The tasks whose end the worker has not reported, by number."""
         self.is_lost = False
+        self.is_stalled = False
+        """Whether it has returned a task because another one does not end. It gets none until it is empty."""
+        self.busy_until = 0.0
+        """The time by which it should have finished its latest group of records; see `groups`."""
         self._on_reply = on_reply
         self._on_lost = on_lost
         self._decoder = FrameDecoder()
@@ -58,6 +63,11 @@ class WorkerConnection(asyncio.Protocol):
     def is_retrying(self) -> bool:
         """Whether it has a task during which another worker has died."""
         return any(task.has_crashed for task in self.tasks.values())
+
+    def record_end(self, reply: Reply) -> None:
+        """Update `is_stalled` with the last reply of a task that has left `tasks`."""
+        is_returned = isinstance(reply, Failed) and isinstance(reply.error, WorkerBusyError)
+        self.is_stalled = bool(self.tasks) and (self.is_stalled or is_returned)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See `asyncio.Protocol`."""
@@ -132,7 +142,7 @@ class TaskQueue:
     def assign_retries(self, workers: list[WorkerConnection]) -> tuple[list[Assignment], list[WorkerConnection]]:
         """Remove and return the retries that can start, and the workers that are left for others, by their load."""
         assigned = []
-        workers = [worker for worker in workers if not worker.is_retrying]
+        workers = [worker for worker in workers if not (worker.is_retrying or worker.is_stalled)]
         workers.sort(key=lambda worker: len(worker.tasks))
         while self._retries and workers:
             if self._retries[0].state is TaskState.ENDED:
@@ -151,11 +161,20 @@ class TaskQueue:
             if choice is None:
                 return
             job, worker = choice
-            self.remove(job)
-            task = job.unstarted.popleft()
-            if job.unstarted:
-                self.add(job)
-            yield task, worker
+            yield self.take_task(job), worker
+
+    def take_task(self, job: Job) -> Task:
+        """Remove and return the next item of a queued job, whose turn then ends."""
+        self.remove(job)
+        task = job.unstarted.popleft()
+        if job.unstarted:
+            self.add(job)
+        return task
+
+    def iterate_jobs(self) -> Iterator[Job]:
+        """Yield the job that is served next, for as long as there is one. The caller takes a task from each."""
+        while self._jobs:
+            yield next(iter(self._jobs[self._list_priorities()[0]]))
 
     def _choose(self, workers: list[WorkerConnection]) -> tuple[Job, WorkerConnection] | None:
         """Return the first job whose next task can start, and the least loaded worker."""

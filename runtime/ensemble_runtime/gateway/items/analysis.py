@@ -55,7 +55,7 @@ def needs_whole_requests(versions: Versions) -> bool:
 
 
 def _hash_item(item: Item) -> int:
-    digest = 0
+    digest = zlib.crc32(item.record or b"")
     for data in item.inputs:
         digest = zlib.crc32(repr(data.tolist()).encode() if data.dtype == object else data.tobytes(), digest)
     return digest

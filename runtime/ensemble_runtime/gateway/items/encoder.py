@@ -28,7 +28,7 @@ from ensemble_runtime.gateway.response import (
     ResponseTemplate,
     join_buffers,
 )
-from ensemble_runtime.util.wire_elements import LENGTH_PREFIX, round_to_bf16
+from ensemble_runtime.util.wire_elements import LENGTH_PREFIX, measure_elements, round_to_bf16
 
 SHAPES_PARAMETER = "item_shapes"
 """The parameter of a padded output that lists the shape of each item's result."""
@@ -79,9 +79,11 @@ class ItemEncoder(ResponseEncoder):
             if choice.signal is not None:
                 elements += request.rows
                 continue
-            if choice.name in self._json_outputs:
-                elements += sum(text.nbytes for text in self._read_results(choice, lease)) // _BYTES_PER_ELEMENT
-            shapes = _list_shapes(self._read_results(choice, lease))
+            results = self._read_results(choice, lease)
+            if self._specs[choice.index].text:
+                arrays = [results] if isinstance(results, np.ndarray) else results
+                elements += sum(map(measure_elements, arrays)) // _BYTES_PER_ELEMENT
+            shapes = _list_shapes(results)
             elements += request.rows * prod(_get_padded_shape(shapes))
         return elements > CHUNK_ELEMENTS or request.rows * (len(request.outputs) - 1) > v1.MAX_INLINE_OBJECTS
 
@@ -118,7 +120,7 @@ class ItemEncoder(ResponseEncoder):
             return values
         self._check_defined(choice, values)
         # A text keeps its length, because a cast to the declared one would cut it off silently.
-        return np.ascontiguousarray(values, None if values.dtype.kind == "S" else self._types[choice.index])
+        return np.ascontiguousarray(values, None if values.dtype.kind in "SO" else self._types[choice.index])
 
     def _encode_output(self, choice: RequestedOutput, lease: Lease, arrays: ChunkedArrayWriter) -> EncodedOutput:
         if choice.name in self._media_types:
@@ -152,7 +154,7 @@ class ItemEncoder(ResponseEncoder):
             key = b'{"%b":' % v1.BASE64_KEY.encode()
             return [v1.Serialized([key, *_encode_base64(file), b"}"]) for file in _read_files(choice, lease)]
         if choice.name in self._json_outputs:
-            return [v1.Serialized([text.item()]) for text in self._read_results(choice, lease)]
+            return [v1.Serialized([text]) for text in self._read_output(choice, lease).tolist()]
         if not self._list_unequal_shapes(choice, lease):
             return super()._read_v1_output(choice, lease)
         results = [np.asarray(result) for result in self._read_values(choice, lease)]  # V1 needs no padding
@@ -205,8 +207,8 @@ def _stack_results(name: str, results: Sequence[NDArray[Any]]) -> NDArray[Any]:
     dtype = max((result.dtype for result in results), key=lambda dtype: dtype.itemsize)
     if (prod(shape) - sum(result.size for result in results)) * dtype.itemsize > _MAX_PADDING_BYTES:
         raise bad_request(f"output '{name}': the items' results differ too much in shape; send them one at a time")
-    stacked = np.zeros(shape, dtype)
+    stacked = np.full(shape, b"", dtype) if dtype.hasobject else np.zeros(shape, dtype)
     for item, result in enumerate(results):
         corner = tuple(slice(size) for size in result.shape)
-        stacked[item, ...][corner] = result
+        stacked[(slice(item, item + 1), *corner)] = result
     return stacked

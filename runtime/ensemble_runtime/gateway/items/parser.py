@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import can_return_members, is_batched
 from ensemble_runtime.dispatch.port import RequestOptions
@@ -55,8 +56,8 @@ class FileRequest(InferRequest):
 class ItemParser(RequestParser):
     """Validates requests whose rows are items for the transforms."""
 
-    def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
-        signature = config.request_signature
+    def __init__(self, config: RuntimeConfig, max_rows: int, signature: ItemSignature | None = None) -> None:
+        signature = signature or config.request_signature
         super().__init__(config, max_rows, signature)
         self._default_outputs = {spec.name: i for i, spec in enumerate(signature.outputs) if not spec.on_request}
         self._file_inputs = frozenset(spec.name for spec in signature.inputs if spec.media_types)

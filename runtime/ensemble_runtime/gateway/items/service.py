@@ -5,10 +5,13 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING, Any, cast
 
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.gateway.items.encoder import ItemEncoder
 from ensemble_runtime.gateway.items.parser import FileRequest, ItemParser
+from ensemble_runtime.gateway.items.record_parser import RecordParser
+from ensemble_runtime.gateway.items.result_encoder import ResultEncoder
 from ensemble_runtime.gateway.items.staging import StagedFiles
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.staging import StagedInputs, ValueCheck
@@ -38,10 +41,15 @@ class ItemService(InferenceService):
     def use_pipeline(self, pipeline: Pipeline[Lease], revision: str | None = None) -> None:
         """See `InferenceService.use_pipeline`."""
         super().use_pipeline(pipeline, revision)
-        parser = ItemParser(self.config, pipeline.max_rows)
+        functions = find_functions_options(self.config)
+        sends_records = functions is not None and functions.sent_records
+        parser_class = RecordParser if sends_records else ItemParser
+        parser = parser_class(self.config, pipeline.max_rows)
         self.parser = parser
         self.parse_file = parser.parse_file if parser.accepts_files else None
-        self.encoder = ItemEncoder(self.config, self.regions, revision)
+        has_last_function = functions is not None and functions.outputs is not None
+        encoder_class = ResultEncoder if has_last_function else ItemEncoder
+        self.encoder = encoder_class(self.config, self.regions, revision)
 
     def try_lease(self, request: InferRequest) -> Lease | None:
         """Lease memory for a request's items, or return None if there is none now.
@@ -58,10 +66,13 @@ class ItemService(InferenceService):
                 shapes[index] = None
                 sizes[index] = size
         for index in self._unpadded_inputs:
-            sizes[index] = _measure_texts(request, index)
+            if index < len(sizes):
+                sizes[index] = _measure_texts(request, index)
         pipeline = cast("ItemPipeline", self.pipeline)
         try:
-            lease = pipeline.lease(request.rows, shapes, sizes)
+            lease = pipeline.lease(request.rows, shapes, sizes, request.records)
+            if isinstance(self.encoder, ResultEncoder):
+                lease.accepts_whole_results = self.encoder.can_return_whole_results(request)
             if request.item_shapes is not None:
                 lease.set_item_shapes(request.item_shapes)
             return cast(Lease, lease)
@@ -73,8 +84,11 @@ class ItemService(InferenceService):
 
     def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
         """See `InferenceService.stage_inputs`."""
+        specs = self.inputs[: len(request.shapes)]
         if isinstance(request, FileRequest):
-            return StagedFiles(self.inputs, request, lease, self.regions)
+            return StagedFiles(specs, request, lease, self.regions)
+        if request.records:
+            return StagedInputs(specs, request, lease, self.regions, ValueCheck(specs))
         return super().stage_inputs(request, lease)
 
     def sample_request(self, lease: Lease) -> None:

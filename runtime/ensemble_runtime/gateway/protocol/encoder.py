@@ -186,10 +186,7 @@ class ResponseEncoder:
         return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES or has_many_objects
 
     def _encode_v1(self, key: str, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
-        outputs = {}
-        for choice in request.outputs:
-            if choice.member not in outcome.missing:
-                outputs[choice.name] = self._read_v1_output(choice, lease)
+        outputs = self._read_v1_outputs(request, outcome, lease)
         extra: dict[str, Any] = {"id": request.id} if request.id else {}
         if parameters := self._parameters(request, outcome):
             extra["parameters"] = parameters
@@ -197,8 +194,18 @@ class ResponseEncoder:
         body = join_buffers(parts) if sum(map(len, parts)) > LARGE_BODY_BYTES else b"".join(parts)
         may_have_nan = isinstance(body, memoryview) or body.find(b"null") >= 0
         if may_have_nan:
-            self._check_finite([choice for choice in request.outputs if choice.name in outputs], lease)
+            self._check_v1_finite([choice for choice in request.outputs if choice.name in outputs], lease)
         return json_response(body)
+
+    def _read_v1_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> dict[str, v1.Rows]:
+        outputs = {}
+        for choice in request.outputs:
+            if choice.member not in outcome.missing:
+                outputs[choice.name] = self._read_v1_output(choice, lease)
+        return outputs
+
+    def _check_v1_finite(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
+        self._check_finite(choices, lease)
 
     def _read_v1_output(self, choice: RequestedOutput, lease: Lease) -> v1.Rows:
         values = self._read_output(choice, lease)

@@ -50,6 +50,9 @@ _PLACEHOLDER = f"numbers {token_hex(16)} "
 """Stands in for an extracted array. It is random, so clients cannot forge it."""
 _TRAILING_BYTES = b" \t\r\n,"
 _BRACKETS_TO_SPACES = bytes.maketrans(b"[]", b"  ")
+_DIGITS_AND_DELIMITERS = bytes.maketrans(b"123456789 \t\r\n,[-", b"000000000:::::::")
+_LONG_INTEGER = b":" + 19 * b"0"
+"""The start of a number with 19 digits, after that translation. A regular expression is far slower."""
 _BRACKET_RUN = re.compile(rb"[\[\]]+")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b"[],"))
 
@@ -78,7 +81,7 @@ class DeferredArray:
         """
         if len(self._text) > MAX_METADATA_BYTES:
             raise ValueError(f"expected at most {MAX_METADATA_BYTES} bytes for a nested array; send fewer values")
-        return _loads(self._text)
+        return _loads_exactly(self._text)
 
     def inspect(self) -> tuple[list[int], object]:
         """Return the shape that the first inner arrays imply, and False if the elements are booleans, otherwise 0."""
@@ -219,7 +222,11 @@ def count_commas(text: bytes | memoryview) -> int:
 
 
 def load_json(
-    raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS, *, has_files: bool = False
+    raw: bytes | bytearray | memoryview,
+    max_arrays: int | None = MAX_ARRAYS,
+    *,
+    has_files: bool = False,
+    keeps_integers: bool = False,
 ) -> Any:
     """Parse JSON. In large documents, numeric arrays become `DeferredArray` objects.
 
@@ -227,13 +234,15 @@ def load_json(
         raw: The document.
         max_arrays: The limit on the arrays under the key `data`. None defers the arrays under any key instead.
         has_files: Whether strings may be files in base64, to which `MAX_METADATA_BYTES` does not apply.
+        keeps_integers: Whether integers beyond 64 bits stay exact. Otherwise they become floats.
 
     Raises:
         orjson.JSONDecodeError: The JSON is invalid.
         ValueError: The JSON exceeds a limit, or one of its pieces is invalid.
     """
+    loads = _loads_exactly if keeps_integers else _loads
     if len(raw) <= CHUNK_BYTES or (len(raw) <= MAX_METADATA_BYTES and _has_only_objects(bytes(raw))):
-        return _loads(raw)
+        return loads(raw)
     view = memoryview(raw)
     try:
         # Splitting is the second choice, because the numeric arrays within a record are then not deferred.
@@ -242,19 +251,19 @@ def load_json(
         splitter = ArraySplitter(view, CHUNK_BYTES, MAX_SPLIT_BYTES if has_files else MAX_METADATA_BYTES)
         parts, arrays = _extract_arrays(view, max_arrays, splitter)
     if not arrays:
-        return _loads(raw)
-    document = _loads(b"".join(parts))
-    values = [array if isinstance(array, DeferredArray) else _load_pieces(view, array) for array in arrays]
+        return loads(raw)
+    document = loads(b"".join(parts))
+    values = [array if isinstance(array, DeferredArray) else _load_pieces(view, array, loads) for array in arrays]
     return _restore_arrays(document, values)
 
 
-def _load_pieces(view: memoryview, pieces: list[Piece]) -> list[Any]:
+def _load_pieces(view: memoryview, pieces: list[Piece], loads: Callable[[bytes], Any]) -> list[Any]:
     """Parse an array. Other threads can run between its pieces."""
     elements: list[Any] = []
     for piece in pieces:
         closing = view[piece.end : piece.end + 1] if piece.is_last else b"]"
         try:
-            parsed = _loads(b"".join((b"[", view[piece.start : piece.end], closing)))
+            parsed = loads(b"".join((b"[", view[piece.start : piece.end], closing)))
         except orjson.JSONDecodeError as error:
             position = piece.start - 1 + len(error.doc[: error.pos].encode())
             raise ValueError(f"not valid JSON after byte {position}: {error.msg}") from None
@@ -282,6 +291,16 @@ def _loads(text: bytes | bytearray | memoryview) -> Any:
             with suppress(ValueError, RecursionError):
                 return json.loads(copy)
         raise
+
+
+def _loads_exactly(text: bytes | bytearray | memoryview) -> Any:
+    """Like `_loads`, but use Python's slower parser if some integer may exceed 64 bits."""
+    document = _loads(text)
+    copy = bytes(text)
+    if _LONG_INTEGER in copy.translate(_DIGITS_AND_DELIMITERS):
+        with suppress(RecursionError):
+            return json.loads(copy)
+    return document
 
 
 def _extract_arrays(

@@ -129,6 +129,7 @@ def _list_input_parameters(spec: ItemSpec, config: RuntimeConfig) -> dict[str, s
         "literal_values": spec.literal_values,
         "allow_infinity": spec.allow_infinity,
         "encoding": spec.encoding,
+        "json_only_keys": spec.json_only_keys,
     }
     return {f"{key}.{spec.name}": orjson.dumps(value).decode() for key, value in values.items() if value}
 

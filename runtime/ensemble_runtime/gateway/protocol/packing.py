@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.dispatch.port import Lease
-from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, parse_number_text
+from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck
 from ensemble_runtime.tables.column_values import spell_value
+from ensemble_runtime.tables.sent_records import parse_number_text
 
 INLINE_COPY_BYTES = 1 << 22
 """Copying this many bytes takes about a millisecond."""

@@ -202,6 +202,8 @@ class InferRequest:
     """Set if the response has explanations in place of the outputs."""
     item_shapes: Mapping[str, Sequence[tuple[int, ...]]] | None = None
     """For each input whose items have been padded to one shape, their own shapes."""
+    records: Sequence[bytes] = ()
+    """Each record as it was sent; see `tables.sent_records`. The request then has only its first inputs, if any."""
 
 
 def _get_record_settings(config: RuntimeConfig) -> tuple[tuple[str, ...], str | None]:
@@ -217,6 +219,8 @@ class RequestParser:
     """Datatypes whose wire format differs from their arena format."""
     accepts_files = False
     """Whether any input can be given as files."""
+    keeps_integers = False
+    """See `load_json`."""
 
     def __init__(self, config: RuntimeConfig, max_rows: int, signature: ItemSignature | None = None) -> None:
         """`signature` replaces the tensors of a row, if clients send and receive other ones."""
@@ -282,17 +286,7 @@ class RequestParser:
             RequestError: 400 with the field, the expected value and the remedy.
         """
         document = self._read_document(raw, None)
-        key, rows = self._layouts.find_rows(document)
-        if key == "instances" and isinstance(rows, dict) and body_format is BodyFormat.MLFLOW:
-            key = "inputs"  # MLflow reads a mapping of columns under either key
-        # `decode_records` would hold the GIL while it collects the keys of a large request.
-        decoded = None if len(raw) > MAX_METADATA_BYTES else self.decoder.decode_records(rows)
-        if decoded is None:
-            rows = self._layouts.to_records(key, rows)
-            request = self._map_fields(v1.read_fields(key, rows, self._specs, self._max_rows))
-        else:
-            request = _build_request(decoded)
-
+        key, request = self._read_rows(document, len(raw), body_format)
         if body_format is _V1:
             is_columnar = key == "inputs" and not v1.has_records(document[key])
             response_key = "outputs" if is_columnar else "predictions"
@@ -306,6 +300,20 @@ class RequestParser:
         if "id" in document:
             request.id = spell_id(document["id"])
         return request
+
+    def _read_rows(self, document: dict[str, Any], size: int, body_format: BodyFormat) -> tuple[str, InferRequest]:
+        """Return the key that holds the rows of a document of `size` bytes, and a request with only their inputs."""
+        key, rows = self._layouts.find_rows(document)
+        if key == "instances" and isinstance(rows, dict) and body_format is BodyFormat.MLFLOW:
+            key = "inputs"  # MLflow reads a mapping of columns under either key
+        # `decode_records` would hold the GIL while it collects the keys of a large request.
+        decoded = None if size > MAX_METADATA_BYTES else self.decoder.decode_records(rows)
+        if decoded is None:
+            rows = self._layouts.to_records(key, rows)
+            request = self._map_fields(v1.read_fields(key, rows, self._specs, self._max_rows))
+        else:
+            request = _build_request(decoded)
+        return key, request
 
     def parse_csv(self, body: bytes) -> InferRequest:
         """Parse a table that was sent to MLflow's route. Call this in a thread, unless it is tiny.
@@ -348,7 +356,8 @@ class RequestParser:
         )
 
     def _read_document(self, raw: bytes | bytearray | memoryview, max_arrays: int | None) -> dict[str, Any]:
-        return _require_object(read_json(raw, max_arrays, has_files=self.accepts_files), "the request")
+        document = read_json(raw, max_arrays, has_files=self.accepts_files, keeps_integers=self.keeps_integers)
+        return _require_object(document, "the request")
 
     def parse_image(self, body: memoryview, query: Mapping[str, str], *, is_v1: bool = False) -> InferRequest:
         """Build the request for an image body, whose parameters are in the URL's query. Call this in a thread.
@@ -711,7 +720,11 @@ def undeclared_gzip() -> RequestError:
 
 
 def read_json(
-    raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS, *, has_files: bool = False
+    raw: bytes | bytearray | memoryview,
+    max_arrays: int | None = MAX_ARRAYS,
+    *,
+    has_files: bool = False,
+    keeps_integers: bool = False,
 ) -> object:
     """Parse a request body as JSON; see `load_json`.
 
@@ -719,7 +732,7 @@ def read_json(
         RequestError: 400 if it is invalid.
     """
     try:
-        return load_json(raw, max_arrays, has_files=has_files)
+        return load_json(raw, max_arrays, has_files=has_files, keeps_integers=keeps_integers)
     except orjson.JSONDecodeError as error:
         if is_gzip(raw):
             raise undeclared_gzip() from None

@@ -18,30 +18,12 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import ColumnType, TensorSpec
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS, ColumnValueError, convert_column
-from ensemble_runtime.tables.parsing import parse_number
+from ensemble_runtime.tables.sent_records import parse_number_text
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16
 
 Array = NDArray[Any]
 
 _ZERO_AND_ONE = frozenset((0, 1))
-_BOOLEANS = {"false": 0, "true": 1}
-_MAX_NUMBER_CHARACTERS = 64
-
-
-def parse_number_text(value: Any) -> Any:
-    """Return the number that a string spells, with 0 and 1 for Booleans and None for null; otherwise the value.
-
-    Unlike in a file, no other cell shows whether the comma in "1,234" groups digits, so it is not accepted.
-    """
-    if not isinstance(value, str) or "," in value or len(value) > _MAX_NUMBER_CHARACTERS:
-        return value
-    text = value.strip().lower()
-    if text in _BOOLEANS:
-        return _BOOLEANS[text]
-    number = parse_number(text, ".")
-    if number is None:
-        return value
-    return None if number != number else number
 
 
 def convert_values(spec: TensorSpec, values: Array, start: int = 0) -> Array:

@@ -128,6 +128,13 @@ def encode_predictions(key: str, outputs: Mapping[str, Rows], extra: Mapping[str
     return [*parts, b"," + orjson.dumps(extra)[1:] if extra else b"}"]
 
 
+def dump_array(array: NDArray[Any]) -> bytes:
+    """Serialize one array as `encode_predictions` does."""
+    parts: list[bytes] = []
+    _append_array(parts, array)
+    return b"".join(parts)
+
+
 def _take_row(rows: Rows, row: int) -> NDArray[Any] | Serialized:
     return rows[row] if isinstance(rows, list) else rows[row, ...]
 
@@ -167,6 +174,6 @@ def _append_array(parts: list[bytes], array: NDArray[Any]) -> None:
 
 
 def _dump(array: NDArray[Any]) -> bytes:
-    if array.dtype.kind == "S":
+    if array.dtype.kind in "SO":
         return orjson.dumps(array.tolist(), default=bytes.decode)
     return orjson.dumps(np.ascontiguousarray(array), option=orjson.OPT_SERIALIZE_NUMPY)

@@ -32,10 +32,11 @@ from ensemble_runtime.config.prediction_log import (
     format_output_column,
 )
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.gateway.telemetry import record_columns
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.prediction_log import (
     OBJECT_BYTES,
@@ -138,6 +139,12 @@ class ItemLogger(PredictionLogger):
         self._inputs = [_ValueColumns(format_input_column(spec.name), spec) for spec in inputs]
         results = () if self._keeps_outputs else signature.outputs
         self._results = [_ValueColumns(format_output_column(spec.name), spec) for spec in results]
+        self._input_specs = inputs
+        functions = find_functions_options(config)
+        if functions is not None and functions.sent_records and inputs:
+            self._inputs.append(_ValueColumns(record_columns.RECORD_COLUMN, record_columns.RECORD_SPEC))
+        if functions is not None and functions.outputs is not None:
+            self._results.append(_ValueColumns(record_columns.RESULT_COLUMN, record_columns.RESULT_SPEC))
         self._backlog: set[asyncio.Task[None]] = set()
         self._backlog_bytes = 0
         self._max_backlog_bytes = config.serving.max_body_mib << 20
@@ -212,8 +219,8 @@ class ItemLogger(PredictionLogger):
         for index, inputs in enumerate(lease.list_task_inputs()):
             first_item = index * lease.task_items
             rows = min(lease.task_items, lease.rows - first_item)
-            views = self._fill_columns(self._results, lease.results[first_item].outputs)
-            views += self._fill_columns(self._inputs, inputs)
+            views = self._fill_columns(self._results, record_columns.view_results(lease.results[first_item].outputs))
+            views += self._fill_columns(self._inputs, record_columns.view_inputs(inputs, self._input_specs))
             copied = row_cells.get(first_item, [])
             row_ids = request.row_ids[first_item : first_item + rows]
             sample = replace(request, rows=rows, tensors=copied + views, first_row=first_item, row_ids=row_ids)

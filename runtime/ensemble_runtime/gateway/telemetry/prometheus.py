@@ -190,6 +190,7 @@ def _collect_transform_workers(workers: Collection[TransformWorkerStatus]) -> It
         ("rows", "Rows sent to the members."),
         ("busy_seconds", "CPU time."),
         ("errors", "Rejected items and exceptions."),
+        ("original_calls", "Calls that did not fit their member, and ran on the original model."),
         ("restarts", "Restarts of the worker's process."),
     ):
         values = {worker.name: getattr(worker, field) for worker in workers}

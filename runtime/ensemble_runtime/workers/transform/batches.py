@@ -25,6 +25,7 @@ from ensemble_runtime.shm.transform_channel import (
 )
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError
 from ensemble_runtime.workers.transform.guard import MergeGuard, copy_tensors
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -44,6 +45,8 @@ class BatchRunner:
         """The result of `Chain.list_step_inputs` for each task that has been preprocessed and has not ended."""
         self._merged_tasks: set[int] = set()
         """Those of them that hold several requests."""
+        self._wanted: dict[int, frozenset[str]] = {}
+        """The outputs that each of them needs, unless the gateway reads those itself."""
 
     def handle(self, commands: Sequence[Command]) -> None:
         """Execute commands. Their replies share a frame, so that the members get the rows as one batch."""
@@ -72,6 +75,7 @@ class BatchRunner:
             if task in starts or task in self._steps:
                 starts.pop(task, None)
                 self._steps.pop(task, None)
+                self._wanted.pop(task, None)
                 self._merged_tasks.discard(task)
                 self._session.send(Dropped(task))
         return list(starts.values())
@@ -95,6 +99,8 @@ class BatchRunner:
                 self._steps[start.task] = [slice_rows(step, first, count) for step in steps]
             if start.is_merged:
                 self._merged_tasks.add(start.task)
+            if not self._keeps_outputs:
+                self._wanted[start.task] = start.wanted
             needs_members = self._chain.reads_members or any(map(is_member_output, start.wanted))
             offers.append(Offer(start.task, count, _list_shapes(steps[-1]), needs_members=needs_members))
             first += count
@@ -146,13 +152,18 @@ class BatchRunner:
         task = command.task
         if isinstance(command, Merge):
             steps = self._steps.pop(task)
+            wanted = self._wanted.pop(task)
             is_merged = task in self._merged_tasks
             self._merged_tasks.discard(task)
             try:
                 results = self._chain.postprocess(self._session.copy_outputs(command), steps)
                 return [Merged(task, 1.0), Finished(task, results)]
             except Exception as error:
-                return [Failed(task, _MERGED_FAILURE) if is_merged else self._session.report_failure(task, error)]
+                if is_merged:  # also for an unfit result, whose keys and types may be due to another request
+                    return [Failed(task, _MERGED_FAILURE)]
+                if isinstance(error, UnfitResultError) and WHOLE_RESULT in wanted:
+                    return [Merged(task, 1.0), Finished(task, error.tensors)]
+                return [self._session.report_failure(task, error)]
         rows = self._steps[task][-1]
         for view, values in zip(self._session.view_inputs(command, _list_shapes(rows)), rows.values(), strict=True):
             view[...] = values

@@ -14,7 +14,7 @@ import numpy as np
 from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.transforms.chain import count_rows
 
-_SAMPLE_INTERVAL = 50
+SAMPLE_INTERVAL = 50
 """After a sample, the process computes for this multiple of the sample's time, so samples take under 2% of it."""
 _ROUNDING = 1e-4
 """A matrix product may round a row differently in another batch. Consecutive years differ by more."""
@@ -47,7 +47,7 @@ class MergeGuard:
             return None
         finally:
             finished = self._read_cpu_seconds()
-            self._next_sample_seconds = finished + _SAMPLE_INTERVAL * (finished - started)
+            self._next_sample_seconds = finished + SAMPLE_INTERVAL * (finished - started)
 
     def _compare_item(self, inputs: Tensors, rows: Tensors, item: int) -> str | None:
         alone = self._preprocess(copy_tensors(slice_rows(inputs, item, 1)))

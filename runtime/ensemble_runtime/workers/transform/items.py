@@ -35,11 +35,15 @@ _MAX_THREADS = 8
 
 
 @dataclass(slots=True, eq=False)
-class _Task:
+class WorkerTask:
+    """The commands of one task, and the state of its item."""
+
     number: int
     commands: deque[Command] = field(default_factory=deque)
     is_scheduled: bool = False
     """Whether a thread is executing its commands, or is about to."""
+    is_dropped: bool = False
+    """Set when a `Drop` arrives, which may be during a long step."""
     run: ItemRun = field(init=False)
     max_rows: int = 1
     weights: Mapping[str, float] | None = None
@@ -56,7 +60,7 @@ class ItemRunner:
         self._session = session
         self._keeps_outputs = keeps_outputs
         self._has_memory_budget = chain.transforms[0].options.memory_budget_bytes is not None
-        self._tasks: dict[int, _Task] = {}
+        self._tasks: dict[int, WorkerTask] = {}
         self._lock = threading.Lock()
         self._threads = ThreadPoolExecutor(_MAX_THREADS, "transform")
 
@@ -65,18 +69,19 @@ class ItemRunner:
         with self._lock:
             for command in commands:
                 if isinstance(command, Estimate | Start):
-                    self._tasks[command.task] = _Task(command.task)
+                    self._tasks[command.task] = WorkerTask(command.task)
                 task = self._tasks.get(command.task)
                 if task is None:  # it has ended, and the gateway does not know yet
                     continue
                 if isinstance(command, Drop):
+                    task.is_dropped = True
                     task.commands.clear()
                 task.commands.append(command)
                 if not task.is_scheduled:
                     task.is_scheduled = True
                     self._threads.submit(self._run_task, task)
 
-    def _run_task(self, task: _Task) -> None:
+    def _run_task(self, task: WorkerTask) -> None:
         while True:
             with self._lock:
                 task.is_scheduled = bool(task.commands)
@@ -95,7 +100,7 @@ class ItemRunner:
                 self._session.send(last_reply)
                 return
 
-    def _execute(self, task: _Task, command: Command) -> Reply | None:
+    def _execute(self, task: WorkerTask, command: Command) -> Reply | None:
         """Execute one command, and return the reply that ends the task, if it has ended."""
         match command:
             case Drop():
@@ -118,7 +123,7 @@ class ItemRunner:
                     return None
         return self._offer_or_finish(task)
 
-    def _fill(self, task: _Task, fill: Fill) -> None:
+    def _fill(self, task: WorkerTask, fill: Fill) -> None:
         rows = task.offered[: fill.rows]
         del task.offered[: fill.rows]
         _, shapes = rows[0].batch_key
@@ -129,7 +134,7 @@ class ItemRunner:
             task.in_flight.append(row.origin)
         self._session.send(Filled(task.number))
 
-    def _merge(self, task: _Task, merge: Merge) -> None:
+    def _merge(self, task: WorkerTask, merge: Merge) -> None:
         views = self._session.view_outputs(merge)
         origins = [task.in_flight.popleft() for _ in range(merge.rows)]
         progress = task.run.progress + sum(origin.share for origin in origins)
@@ -139,7 +144,7 @@ class ItemRunner:
         for step in steps:
             step()
 
-    def _offer_or_finish(self, task: _Task) -> Reply | None:
+    def _offer_or_finish(self, task: WorkerTask) -> Reply | None:
         run = task.run
         if not task.offered:
             task.offered = run.take_rows(task.max_rows)
@@ -157,7 +162,7 @@ class ItemRunner:
         return Finished(task.number, self._session.add_disagreement(run.result, task.weights))
 
 
-def _release_memory(task: _Task) -> None:
+def _release_memory(task: WorkerTask) -> None:
     """Return the memory of a task to the kernel, before the gateway gives it to an item in another worker."""
     task.offered.clear()
     task.in_flight.clear()

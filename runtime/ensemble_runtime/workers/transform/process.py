@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import keeps_outputs, runs_records
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota
 from ensemble_runtime.devices.threads import limit_threads
@@ -21,6 +21,7 @@ from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
 from ensemble_runtime.workers.transform.items import ItemRunner
+from ensemble_runtime.workers.transform.records import RecordRunner
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 logger = logging.getLogger(__name__)
@@ -63,6 +64,8 @@ def run_transform_worker(arena: Arena, link: TransformLink, worker: int) -> int:
     if chain.is_batched:
         runner = BatchRunner(chain, session, keeps_outputs=is_keeping)
         threading.Thread(target=_exit_after, args=(runner.preprocess_forever,), name="transform", daemon=True).start()
+    elif runs_records(config):
+        runner = RecordRunner(chain, session, config.serving.timeout_ms / 1000, keeps_outputs=is_keeping)
     else:
         runner = ItemRunner(chain, session, keeps_outputs=is_keeping)
     table.load_errors[worker].set("")

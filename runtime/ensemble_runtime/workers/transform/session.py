@@ -12,6 +12,7 @@ from typing import cast
 import numpy as np
 
 from ensemble_runtime.combine.disagreement import SIGNALS, output_disagreement
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.config.transforms.base import format_member_output
@@ -93,11 +94,17 @@ class WorkerSession:
         if merge.member is not None:
             specs = self._arena.config.outputs
             areas = self._arena.member_outputs[self._members.index(merge.member)]
+        if not merge.shapes:  # only some members have predicted the rows
+            return self._view_member_outputs(merge)
         outputs = {}
         for spec, area, shape in zip(specs, areas, merge.shapes, strict=True):
             if merge.member is None or not spec.is_derived:
                 rows = view_packed_rows(area, row_stride(spec), spec.numpy, shape, merge.base, merge.base, merge.rows)
                 outputs[spec.name] = rows
+        return outputs | self._view_member_outputs(merge)
+
+    def _view_member_outputs(self, merge: Merge) -> dict[str, Array]:
+        outputs = {}
         for member, shapes in (merge.member_shapes or {}).items():
             areas = self._arena.member_outputs[self._members.index(member)]
             for spec, area, shape in zip(self._arena.config.outputs, areas, shapes, strict=True):
@@ -124,7 +131,7 @@ class WorkerSession:
         """Make all workers with these transforms run each request alone, because a tensor depends on its batch."""
         self._table.has_stopped_merging[self._table.find_set(self._worker)] = 1
         logger.error(
-            "stopped merging requests, because the preprocessing returns another '%s' for an item alone than in its "
+            "stopped merging requests, because the transforms return another '%s' for an item alone than in its "
             "batch; earlier responses may be wrong, so make each row independent of the others",
             tensor,
         )
@@ -132,6 +139,18 @@ class WorkerSession:
     def count_items(self, items: int) -> None:
         """Count started items."""
         self._increment(self._table.items, items)
+
+    def count_original_call(self) -> None:
+        """Count a call that has run on an original model."""
+        self._increment(self._table.original_calls, 1)
+
+    def read_config(self) -> RuntimeConfig | None:
+        """Return the version that this worker serves now, whose members and weights may have changed in place."""
+        versions = self._arena.versions.read()
+        worker_set = self._table.find_set(self._worker)
+        is_current = versions.current.worker_set == worker_set
+        version = versions.current if is_current else versions.find_worker_version(worker_set)
+        return None if version is None else version.config
 
     def report_failure(self, task: int, error: Exception) -> Failed:
         """Count an error, log it unless a transform has rejected the item, and return the reply that ends its task."""

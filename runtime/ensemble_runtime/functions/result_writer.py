@@ -1,0 +1,145 @@
+"""Turns the result of the last function into the outputs of a request, or into JSON if they cannot hold it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.functions.layout import Form
+from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result, split_result, to_tensor
+from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.functions.values import has_names, name_results
+from ensemble_runtime.tables.column_values import INTEGER_LIMITS
+from ensemble_runtime.tables.columns import format_names
+from ensemble_runtime.tables.json_values import dump_json, spell_key
+from ensemble_runtime.transforms.base import Array, Tensors, TransformError, take_row
+from ensemble_runtime.transforms.checks import conform_tensors, has_shape
+from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError, WholeResult
+
+_REMEDY = "only `:predict` and `/invocations` return that; for tensors, add such a record to `data`, and save again"
+
+
+class _MisfitError(Exception):
+    """The message completes the sentence "The function returned"."""
+
+
+class ResultWriter:
+    """Converts the results of one function. Its methods raise `UnfitResultError` for one that no tensor holds."""
+
+    def __init__(self, specs: Sequence[ItemSpec], options: FunctionsOptions) -> None:
+        self._specs = specs
+        self._names = {spec.name for spec in specs}
+        self._is_whole_result = is_whole_result(specs)
+        self._subject = f"function '{options.last_function}'"
+        self._has_names = options.named_results if options.predict else None
+        """Whether a response shows the outputs as a mapping. It is None if a single one loses its name."""
+
+    def write_record(self, result: Any, wanted: frozenset[str], *, has_batch_axis: bool = False) -> Tensors:
+        """Return the outputs of one record without a batch axis, or else `WHOLE_RESULT` if that is wanted."""
+        count = 1 if has_batch_axis else None
+        try:
+            return take_row(self._write(result, count, may_round=WHOLE_RESULT not in wanted), 0)
+        except UnfitResultError as error:
+            if WHOLE_RESULT not in wanted:
+                raise
+            return take_row(error.tensors, 0)
+
+    def write_batch(self, result: Any, count: int) -> Tensors:
+        """Return the outputs for a result that has a row for each of so many records."""
+        return self._write(result, count, may_round=True)
+
+    def dump_results(self, result: Any, count: int | None) -> list[WholeResult]:
+        """Return the JSON of each record's result. Without `count`, the result is that of one record."""
+        by_record = [result] if count is None else split_result(result, count)
+        if self._has_names is False:
+            return [dump_json(each).encode() for each in by_record]
+        return list(map(_dump_result, by_record))
+
+    def _write(self, result: Any, count: int | None, *, may_round: bool) -> Tensors:
+        try:
+            try:
+                tensors = self._convert(result, count, may_round=may_round)
+            except _MisfitError as misfit:
+                message = f"{self._subject} returned {misfit}; {_REMEDY}"
+                raise UnfitResultError(message, self.dump_results(result, count)) from None
+        except (TypeError, ValueError) as error:
+            raise TransformError(f"{self._subject}: its result cannot be returned: {error}") from error
+        return conform_tensors("Functions", tensors, self._specs, count or 1)
+
+    def _convert(self, result: Any, count: int | None, *, may_round: bool) -> dict[str, Array]:
+        named: Mapping[str, Any] = {self._specs[0].name: result} if self._is_whole_result else name_results(result)
+        if named.keys() != self._names:
+            raise _MisfitError(f"other keys than for the sample ({format_names(sorted(named.keys() ^ self._names))})")
+        if not self._is_whole_result and self._has_names not in (None, has_names(result)):
+            raise _MisfitError(f"a {type(result).__name__}, unlike for the sample")
+        tensors = {}
+        for spec in self._specs:
+            value = named[spec.name]
+            if spec.is_json:
+                by_record = [value] if count is None else split_result(value, count, spec.name)
+                tensors[spec.name] = encode_json_results(by_record)
+            else:
+                values = _arrange_values(value, spec, has_batch_axis=count is not None)
+                tensors[spec.name] = _cast_values(values, spec, may_round=may_round)
+        return tensors
+
+
+def _dump_result(result: Any) -> WholeResult:
+    if not has_names(result):
+        return dump_json(result).encode()
+    return {spell_key(key): dump_json(value).encode() for key, value in result.items()}
+
+
+def _arrange_values(value: Any, spec: ItemSpec, *, has_batch_axis: bool) -> Array:
+    """Return one result as an array with a batch axis, in the shape of its output."""
+    form = find_form(value)
+    if form is Form.SERIES and value.dtype == object:  # its cells may be arrays
+        value = list(value)
+    values = to_array(value) if form is Form.FRAME else to_tensor(value)
+    if values is None or _has_rounded_integers(value, values):
+        raise _MisfitError(f"'{spec.name}' as a value that {spec.datatype} cannot hold")
+    if not has_batch_axis:
+        values = values[np.newaxis]
+    if not values.size and not spec.fixed:  # an empty list has neither the dtype nor the other axes
+        has_all_axes = values.ndim == 1 + len(spec.shape)
+        shape = values.shape if has_all_axes else (1, *(max(size, 0) for size in spec.shape))
+        values = np.zeros(shape, object if spec.text else spec.numpy)
+    if not has_shape(values.shape[1:], spec):
+        raise _MisfitError(f"'{spec.name}' in the shape {list(values.shape[1:])}, expected {list(spec.shape)}")
+    return values
+
+
+def _has_rounded_integers(value: Any, values: Array) -> bool:
+    """Return whether a list has become floats, although it has a large integer."""
+    if not isinstance(value, list | tuple) or values.dtype != np.float64:
+        return False
+    is_large = np.abs(values) >= INTEGER_LIMITS["FP64"]
+    if not is_large.any():
+        return False
+    return not all(isinstance(number, float) for number in np.array(value, object)[is_large])
+
+
+def _cast_values(values: Array, spec: ItemSpec, *, may_round: bool) -> Array:
+    """Return a copy in the datatype of an output, because the function may reuse the memory of its result."""
+    dtype = np.dtype(object if spec.text else spec.numpy)
+    if values.dtype == dtype:
+        return values.copy()
+    if not _can_hold(dtype, values, may_round=may_round):
+        raise _MisfitError(f"'{spec.name}' as {values.dtype}, which {spec.datatype} cannot hold")
+    return values.astype(dtype)
+
+
+def _can_hold(dtype: np.dtype[Any], values: Array, *, may_round: bool) -> bool:
+    """Return whether a cast keeps the values. With `may_round`, floats may lose digits, and Booleans are 0 and 1."""
+    kinds = {dtype.kind, values.dtype.kind}
+    if "O" in kinds or ("b" in kinds and not may_round):
+        return False
+    if values.dtype.kind == "f":
+        return dtype.kind == "f" and (may_round or np.array_equal(values.astype(dtype), values, equal_nan=True))
+    if dtype.kind == "f":
+        return bool((np.abs(values.astype(np.float64)) < 2 ** (np.finfo(dtype).nmant + 1)).all())
+    return bool(np.array_equal(values.astype(dtype), values))

@@ -1,0 +1,85 @@
+"""Converts between the arguments and outputs of models and the rows of the pipeline. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout
+from ensemble_runtime.functions.structures import flatten_arguments, serialize
+from ensemble_runtime.functions.values import decode_value, encode_leaves
+from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError, add_batch_axis, take_row
+from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors, has_shape
+
+SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
+
+
+class UnfitRowsError(Exception):
+    """A member cannot take these arguments. `error` is that of the request, unless the original model takes them."""
+
+    def __init__(self, error: InvalidItemError | TransformError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class RowCodec:
+    """The conversions of one ensemble. Those of arguments raise `UnfitRowsError`."""
+
+    def __init__(self, layout: EnsembleLayout, specs: Sequence[ItemSpec], classes: tuple[type, ...]) -> None:
+        """`specs` are the inputs of a row, and `classes` those that serialized outputs may have."""
+        self._packs_rows = layout.packs_rows
+        self._specs = {spec.name: spec for spec in specs}
+        self._outputs = {member.member: member.output.allow_classes(classes) for member in layout.members}
+
+    def encode_arguments(self, function: FunctionLayout, arguments: Any) -> Tensors:
+        """Return the rows for some arguments. They are a copy, because the code may reuse or modify its arrays."""
+        try:
+            tensors = _encode_arguments(function, arguments)
+        except TypeError as error:
+            raise UnfitRowsError(TransformError(f"function '{function.name}': {error}")) from error
+        except (ValueError, DataError) as error:
+            raise UnfitRowsError(InvalidItemError(str(error))) from error
+        return self.conform_rows(function, tensors)
+
+    def conform_rows(self, function: FunctionLayout, tensors: Tensors) -> Tensors:
+        """Like `encode_arguments`, given their tensors."""
+        if self._packs_rows:
+            tensors = add_batch_axis(tensors)
+        specs = [self._specs[name] for name in tensors]
+        try:
+            rows = conform_tensors("Functions", tensors, specs, _count_rows(function, tensors, specs))
+            check_row_lengths(rows, specs)
+        except (InvalidItemError, TransformError) as error:
+            raise UnfitRowsError(error) from error
+        return {name: values.copy() if values is tensors[name] else values for name, values in rows.items()}
+
+    def decode_output(self, member: MemberLayout, outputs: Tensors, count: int | None = None) -> Any:
+        """Return a copy of a member's output for the first `count` rows, or for all."""
+        layout = self._outputs[member.member]
+        tensors = {name: outputs[format_member_output(name, member.member)][:count] for name in layout.tensors}
+        return decode_value(layout, take_row(tensors, 0) if member.wraps_output else tensors)
+
+
+def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:
+    structure, leaves = flatten_arguments(arguments, keeps_methods=layout.arguments.is_serialized)
+    if layout.arguments.is_serialized:
+        leaves = [values[np.newaxis] for values in serialize(structure, leaves)]
+    elif structure != layout.arguments.structure:
+        raise TypeError("got other keys or constants than for the sample")
+    return encode_leaves(layout.arguments, leaves)
+
+
+def _count_rows(function: FunctionLayout, tensors: Tensors, specs: Sequence[ItemSpec]) -> int:
+    for spec in specs:
+        shape = tensors[spec.name].shape
+        if not shape or not has_shape(shape[1:], spec):
+            message = f"the preprocessing returned '{spec.name}' in the shape {list(shape[1:])}"
+            raise TransformError(f"{message}, expected {list(spec.shape)}; {SAVE_AGAIN}")
+    count, *others = set(map(len, tensors.values()))
+    if others:
+        raise TransformError(f"function '{function.name}' returned {count} and {others[0]} rows; {SAVE_AGAIN}")
+    return count
