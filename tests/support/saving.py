@@ -7,14 +7,18 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
+import pytest
+import requests
 import yaml
 from PIL import Image
+from prometheus_client.parser import text_string_to_metric_families
 
 from ensemblectl import Ensemble
 from ensemblectl.local.serving import find_free_port
@@ -105,3 +109,31 @@ def serve(manifest):
             yield f"http://127.0.0.1:{port}", [shlex.split(line) for line in lines if line.startswith("  curl")]
         finally:
             server.terminate()
+
+
+def post_record(url: str, record: Any) -> requests.Response:
+    return requests.post(f"{url}/v1/models/saved:predict", json={"instances": [record]}, timeout=300)
+
+
+def predict_concurrently(url: str, records: Sequence[Any]) -> list[Any]:
+    """Send each record as its own request to the ensemble "saved", from 16 clients."""
+    with ThreadPoolExecutor(16) as clients:
+        responses = list(clients.map(lambda record: post_record(url, record), records))
+    assert [response.text for response in responses if not response.ok] == []
+    return [response.json()["predictions"][0] for response in responses]
+
+
+def allow_rounding(value: Any) -> Any:
+    """Return a JSON value that equals those whose floats are only rounded differently."""
+    if isinstance(value, dict):
+        return {key: allow_rounding(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return list(map(allow_rounding, value))
+    return pytest.approx(value, rel=1e-4, abs=1e-5) if isinstance(value, float) else value
+
+
+def sum_metric(url: str, name: str) -> float:
+    total = 0.0
+    for family in text_string_to_metric_families(requests.get(f"{url}/metrics", timeout=60).text):
+        total += sum(sample.value for sample in family.samples if sample.name == name)
+    return total

@@ -58,6 +58,8 @@ class TensorMetadata:
     allow_infinity: bool = False
     is_json: bool = False
     """Whether each element is the text of a JSON value."""
+    json_only_keys: tuple[str, ...] = ()
+    """The keys that saved functions read, and that no tensor holds."""
 
 
 @dataclass(frozen=True)
@@ -212,6 +214,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
             literal_values=tensor.literal_values,
             allow_infinity=bool(tensor.allow_infinity),
             is_json=tensor.is_json,
+            json_only_keys=tensor.json_only_keys or (),
         )
         for tensor in signature.inputs
     ]
@@ -308,6 +311,7 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
         literal_values,
         allow_infinity,
         is_json=bool(parameters.get(f"encoding.{name}")),
+        json_only_keys=_parse_names(parameters.get(f"json_only_keys.{name}")),
     )
 
 

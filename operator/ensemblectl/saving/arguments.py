@@ -96,7 +96,7 @@ def describe_arguments(definition: Definition, function: int, results: Sequence[
 
 def _can_widen_integers(arrays: Sequence[Array], definition: Definition, function: int) -> bool:
     """Return whether all members read these integers as floats. `max(0, x)` may be a float for the next record."""
-    is_computed = definition.functions[function].function is not None
+    is_computed = definition.functions[function].selection is None
     if not is_computed or not all(map(_reads_floats, definition.list_models(function))):
         return False
     return all(values.dtype == np.int64 and abs(values).max() < _EXACT_INTEGERS for values in arrays)

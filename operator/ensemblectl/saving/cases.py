@@ -64,7 +64,13 @@ def list_cases(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | Non
     for run in range(sample_runs, signature.verified_runs):
         probes += plain.prober.attempt(list, make_cases(run)) or []
     others = chain.from_iterable(map(make_cases, range(1, sample_runs)))
+    return limit_cases(first, probes, others)
 
+
+def limit_cases(
+    first: Sequence[StoredRequest], probes: Sequence[StoredRequest], others: Iterable[StoredRequest]
+) -> StoredCases:
+    """Return as many of these requests as the file may hold, in this order."""
     cases: list[StoredRequest] = []
     size = 0
     for whole in chain(first, probes, others):
@@ -110,7 +116,7 @@ def _encode_rows(signature: Signature, run: Run) -> Tensors:
 def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Tensors) -> StoredRequest:
     inputs = encode_sample(signature.layout.record, run.sample)
     rows = conform_tensors("save", rows, map(ItemSpec.from_tensor, signature.inputs), count_rows(rows))
-    results = _stack_results(run.results, signature.results or ())
+    results = stack_results(run.results, signature.results or ())
     if rule is None:
         own_outputs = _name_own_outputs(signature, run)
         outputs = {name: pad_rows(values, count_rows(rows)) for name, values in own_outputs.items()}
@@ -140,12 +146,13 @@ def _name_rule_inputs(signature: Signature, rule: RuleSetup, run: Run) -> Tensor
     return outputs
 
 
-def _stack_results(results: Sequence[Result], specs: Sequence[ItemSpec]) -> Tensors:
+def stack_results(results: Sequence[Result], specs: Sequence[ItemSpec]) -> Tensors:
+    """Return the results of some records as the outputs of a request."""
     tensors = {}
     for spec in specs:
         if spec.is_json:
             values = [result.whole if is_whole_result(specs) else result.parts[spec.name] for result in results]
-            tensors[spec.name] = encode_json_results(values)
+            tensors[spec.name] = encode_json_results(values).astype(np.bytes_)
         else:
             tensors[spec.name] = encode_texts(np.stack([_convert(result[spec.name], spec) for result in results]))
     return tensors

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.base import MAX_MEMBERS
+from ensemble_runtime.functions.adapters import forward_record
 from ensemble_runtime.functions.calls import PREDICT_METHODS
-from ensemble_runtime.functions.layout import Call, Record
+from ensemble_runtime.functions.layout import Call, PredictLayout, Record
 from ensemblectl.saving.errors import SaveError
 
 if TYPE_CHECKING:
@@ -78,6 +79,11 @@ class Model:
         return self.mode if self.mode is not None and self.mode.has_changed_calls else None
 
     @property
+    def widens_halves(self) -> bool:
+        """Whether it computes in FP32 where the user's code has 16-bit floats."""
+        return self.mode is not None and self.mode.widens_halves
+
+    @property
     def keras(self) -> Any:
         """The package of a Keras model."""
         return next(sys.modules[name] for name in _KERAS_LIBRARIES if name in _list_libraries(self.original))
@@ -117,7 +123,7 @@ class Definition:
 
     models: Sequence[Model]
     functions: Sequence[Function]
-    combine: Callable[[Any, Any], Any] | None
+    combine: Callable[..., Any] | None
     """The function that returns the results. With `has_postprocess`, it gets the rule's output."""
     is_batched: bool
     functions_mode: CpuMode | None = None
@@ -128,6 +134,10 @@ class Definition:
     """See `Call.keeps_types`."""
     earlier_widths: Mapping[str, int] = field(default_factory=dict)
     """Those of the inputs with spare columns in the folder that is saved over."""
+    omitted_keys: tuple[str | int, ...] = ()
+    """See `Record.omitted`."""
+    predict: PredictLayout | None = None
+    """Set if `combine` calls the models itself. Each of the `functions` then only names the arguments of some."""
 
     @property
     def takes_frames(self) -> bool:
@@ -142,6 +152,8 @@ class Definition:
     @property
     def last_function(self) -> str:
         """The argument of `save` that `combine` came from."""
+        if self.predict is not None:
+            return "predict"
         return "postprocess" if self.has_postprocess else "combine"
 
     @property
@@ -180,8 +192,14 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
         models.append(
             Model(name, member, kind, original, _prepare(name, original, kind), known.index((preprocess, selection)))
         )
-    definition = _move_to_cpu(Definition(models, functions, combine, is_batched))
+    definition = _move_to_cpu(Definition(models, functions, combine, is_batched, omitted_keys=record.omitted))
     return definition if definition.has_user_code else replace(definition, is_batched=True)
+
+
+def read_models(models: Mapping[str, Any]) -> Sequence[Model]:
+    """Like `read_definition`, for models whose arguments come from `predict`."""
+    entries = {name: (model, forward_record) for name, model in models.items()}
+    return read_definition(entries, None, Record(names=(), columns=(), leaves=()), is_batched=False).models
 
 
 def _move_to_cpu(definition: Definition) -> Definition:

@@ -14,6 +14,7 @@ from ensemblectl.saving.errors import SaveError
 
 MEMBERS = "members"
 FUNCTIONS = "functions.zip"
+ORIGINALS = "originals.zip"
 SAMPLES = "ensemble.samples.npz"
 BACKGROUND = "background.npz"
 MANIFEST = "ensemble.yaml"
@@ -23,7 +24,7 @@ GENERATED = ".generated.json"
 _OLD_RESULTS = "results.npz"
 """Release 0.6.0 wrote it in place of the samples."""
 _HEADING = b"# Written by ensemblectl.save"
-_ENTRIES = (MEMBERS, FUNCTIONS, SAMPLES, BACKGROUND, GENERATED)
+_ENTRIES = (MEMBERS, FUNCTIONS, ORIGINALS, SAMPLES, BACKGROUND, GENERATED)
 
 
 @contextmanager

@@ -13,6 +13,8 @@ from ensemble_runtime.config import ModelSource, Predictions
 from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import FILE_FORMAT, TransformFile
+from ensemble_runtime.functions.result_values import is_whole_result
+from ensemble_runtime.functions.values import has_names
 from ensemble_runtime.storage.cache import fetch
 from ensemblectl.authoring import manifest
 from ensemblectl.saving.rules import RuleSetup
@@ -68,8 +70,17 @@ def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Map
         outputs=signature.results and tuple(signature.results),
         batched=signature.is_batched,
         postprocess=rule is not None and signature.results is not None,
+        predict=signature.layout.predict is not None,
+        named_results=_has_named_results(signature),
+        sent_records=not signature.layout.takes_frames,
     )
     return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}
+
+
+def _has_named_results(signature: Signature) -> bool:
+    if signature.layout.predict is None or is_whole_result(signature.results or ()):
+        return False
+    return has_names(signature.runs[0].results[0].whole)
 
 
 def _describe_member(

@@ -32,7 +32,7 @@ def describe_matrix(definition: Definition, function: int, tensor: str, values: 
     """Return the layout of a function's sparse or one-hot features, or None for any other result."""
     models = definition.list_models(function)
     form = find_form(values[0])
-    has_code = definition.functions[function].function is not None
+    has_code = definition.functions[function].selection is None
     if not has_code or any(model.is_network or model.preprocess is not None for model in models):
         return None
     if form is None or not all(_is_similar_matrix(value, values[0]) for value in values):

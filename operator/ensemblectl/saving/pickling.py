@@ -11,25 +11,27 @@ import inspect
 import io
 import marshal
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.functions.archive import MODULES_KEY, Header, MemberStandIn, add_cache
+from ensemble_runtime.functions.archive import MODULES_KEY, Header, add_cache
 from ensemble_runtime.functions.layout import Form, Value
+from ensemble_runtime.functions.predict.proxies import PROXIES_KEY, bind_method
 from ensemble_runtime.functions.settings import read_settings
 from ensemble_runtime.versions.pins import CLOUDPICKLE
 from ensemblectl.saving.capture.canonical import CanonicalPickler
 from ensemblectl.saving.capture.findings import get_captures
 from ensemblectl.saving.capture.reducers import reduce_by_reference, reduce_compiled_model, reduce_transformer
-from ensemblectl.saving.definition import Kind, Model
+from ensemblectl.saving.definition import Model
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.stand_ins import is_library_method, list_replaced_objects, reduce_to_proxy, reduce_to_stand_in
 from ensemblectl.saving.user_code import (
     import_user_package,
     is_user_module,
@@ -69,6 +71,8 @@ class _Findings:
     packages: set[str] = field(default_factory=set)
     user_modules: dict[str, ModuleType] = field(default_factory=dict)
     """Those that a function imports when it runs."""
+    has_proxies: bool = False
+    """Whether a member becomes a `ModelProxy`, which can be called, and not a `MemberStandIn`."""
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -81,7 +85,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
         findings = self._findings
         if id(obj) in self._members:
-            return MemberStandIn, (self._members[id(obj)],), _read_light_attributes(obj, findings.names)
+            reduce_member = reduce_to_proxy if findings.has_proxies else reduce_to_stand_in
+            return reduce_member(obj, self._members, findings.names)
+        if findings.has_proxies and is_library_method(obj, self._members):
+            return bind_method, (obj.__self__, obj.__name__)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
             return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
         if is_user_module(obj):
@@ -121,22 +128,6 @@ def _read_module_attributes(module: ModuleType, names: set[str]) -> dict[str, An
         attributes["__file__"] = shorten_filename(attributes["__file__"])
     if "__path__" in vars(module):
         attributes["__path__"] = []  # it makes a package importable without its folder
-    return attributes
-
-
-def _read_light_attributes(model: Any, names: set[str]) -> dict[str, Any]:
-    attributes = {}
-    for name in sorted(names):
-        with suppress(Exception):  # most names are no attributes of this model, and a property may raise anything
-            value = getattr(model, name)
-            has_weights = hasattr(value, "parameters") and next(iter(value.parameters()), None) is not None
-            is_library_method = isinstance(value, MethodType) and not is_user_module(inspect.getmodule(value))
-            if not (name.startswith("__") or has_weights or is_library_method):
-                attributes[name] = value
-    if "parameters" in names and "device" in names:  # as in `next(model.parameters()).device`
-        with suppress(AttributeError, TypeError):
-            weights = [SimpleNamespace(device=weight.device, dtype=weight.dtype) for weight in model.parameters()]
-            attributes["parameters"] = partial(iter, weights)
     return attributes
 
 
@@ -198,6 +189,7 @@ def pickle_objects(
     *,
     members: Sequence[Model] = (),
     needs_pandas: bool = False,
+    has_proxies: bool = False,
 ) -> Pickled:
     """Pickle the objects of an archive.
 
@@ -206,12 +198,17 @@ def pickle_objects(
         values: What they receive and return, whose types may need packages too.
         members: The models whose weights stay out.
         needs_pandas: Whether they receive a DataFrame.
+        has_proxies: Whether they call the `members`, as `predict` does.
 
     Raises:
         SaveError: Something cannot be pickled.
     """
-    names_by_id = _index_members(members)
+    replaced = list_replaced_objects(members, has_proxies=has_proxies)
+    names_by_id = {id(model): name for name, model in replaced}
+    if has_proxies:
+        objects = {**objects, PROXIES_KEY: tuple(model for _, model in replaced)}
     findings = _Findings(packages={"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])})
+    findings.has_proxies = has_proxies
     while True:
         known = len(findings.functions)
         content = {**objects, MODULES_KEY: dict(sorted(findings.user_modules.items()))}
@@ -225,12 +222,17 @@ def pickle_objects(
         if len(findings.functions) == known:
             break
     pickled = _dump(content, findings, names_by_id, has_code=True)
+    if not members or len(pickled.content) < LARGE_BYTES:
+        return pickled
+    return replace(pickled, large_objects=_select_large(_measure_captured(objects, findings, names_by_id)))
+
+
+def _select_large(sizes: Iterable[tuple[str, int | None]]) -> dict[str, int]:
     large_objects = {}
-    if members and len(pickled.content) >= LARGE_BYTES:
-        for name, size in _measure_captured(objects, findings, names_by_id):
-            if size is not None and size >= LARGE_BYTES:
-                large_objects[name] = size
-    return replace(pickled, large_objects=large_objects)
+    for name, size in sizes:
+        if size is not None and size >= LARGE_BYTES:
+            large_objects[name] = size
+    return large_objects
 
 
 def pickle_estimator(estimator: Any) -> Pickled:
@@ -243,18 +245,6 @@ def pickle_estimator(estimator: Any) -> Pickled:
             raise ImportError(f"a step imports {next(iter(findings.user_modules))} when it runs")
         if len(findings.functions) == known:
             return _dump(estimator, findings, {}, has_code=bool(known))
-
-
-def _index_members(members: Sequence[Model]) -> dict[int, str]:
-    names = {}
-    for model in members:
-        if model.kind is not Kind.CALLABLE:  # a callable may be the object whose method preprocesses
-            names[id(model.original)] = model.name
-        if model.kind is Kind.TORCH:
-            from ensemblectl.saving.torch_modules import unwrap_module
-
-            names[id(unwrap_module(model.original))] = model.name
-    return names
 
 
 def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:

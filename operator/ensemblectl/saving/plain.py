@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ import pandas
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.functions.calls import call_model
 from ensemble_runtime.functions.layout import Call, Form, Structure
-from ensemble_runtime.functions.records import select_arguments
+from ensemble_runtime.functions.records import is_null, select_arguments
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild
 from ensemble_runtime.functions.values import has_names
@@ -81,6 +81,8 @@ class Run:
     """By the user's name of each member."""
     results: Sequence[Result]
     """For each record. It is empty without a combine function."""
+    later_rounds: Sequence[Run] = ()
+    """With `predict`: further calls of the members for the same records, without results."""
 
     @property
     def rows(self) -> int:
@@ -100,9 +102,13 @@ class Run:
     @property
     def size(self) -> int:
         """About the bytes of its arrays."""
-        leaves = [leaf for flat in (*self.arguments, *self.outputs.values()) for leaf in flat.leaves]
-        arrays = [*leaves, *(values for result in self.results for values in result.values())]
-        return sum(map(_measure_bytes, arrays))
+        result_bytes = sum(values.nbytes for result in self.results for values in result.values())
+        return result_bytes + measure_flats([*self.arguments, *self.outputs.values()])
+
+
+def measure_flats(flats: Iterable[Flat]) -> int:
+    """Return about the bytes of some arguments or outputs."""
+    return sum(_measure_bytes(leaf) for flat in flats for leaf in flat.leaves)
 
 
 def _measure_bytes(leaf: Any) -> int:
@@ -155,6 +161,11 @@ class PlainEnsemble:
         """Whether a member may return any structure. A rule and a batched function need rows."""
         self.apply_rule: Callable[[Mapping[str, Flat]], Any] | None = None
         """Returns the argument of `postprocess`. It is derived from the first runs, which have no results yet."""
+        self.keeps_state = True
+        """See `EnsembleLayout.keeps_state`. It is assumed until a probe has ruled it out."""
+        self.record_class: type[dict[Any, Any]] = dict
+        """A probe replaces it to observe the functions' lookups."""
+        self._last_preprocessed: Sample | None = None
         self._has_only_rows = True
         """Whether all arguments have had a batch axis for the records of `data`."""
 
@@ -188,16 +199,18 @@ class PlainEnsemble:
         results = [self.call_function(function, sample) for function in functions]
         rows = {function.name: flat.rows for function, flat in zip(functions, results, strict=True)}
         self._check_rows(rows, len(sample.records))
+        self._last_preprocessed = sample
         return results
 
     def call_function(self, function: Function, sample: Sample) -> Flat:
         """Return the result of one preprocessing function."""
         subject = f"function '{function.name}'"
+        self._last_preprocessed = None
         with _running(subject):
             if function.function is None:
                 value = select_arguments(sample.frame, function.selection or ())
             else:
-                value = function.function(self._make_argument(sample))
+                value = function.function(self.make_argument(sample))
         flat = _flatten(function, value)
         if self.definition.is_batched and not flat.has_rows:
             raise SaveError(
@@ -249,22 +262,36 @@ class PlainEnsemble:
         awaits_rule = self.definition.has_postprocess and self.apply_rule is None
         if self.definition.combine is None or awaits_rule:
             return []
+        if self.keeps_state and self._last_preprocessed is not sample:
+            for function in self.definition.functions:
+                self.call_function(function, sample)
+        self._last_preprocessed = None  # the function may consume what was kept
         if self.apply_rule is None:
             values = {name: flat.copy_value() for name, flat in outputs.items()}
         else:
             values = self.apply_rule(outputs)
         subject = f"function '{self.definition.last_function}'"
         with _running(subject, LastFunctionError):
-            result = self.definition.combine(values, self._make_argument(sample))
+            result = self.definition.combine(values, self.make_argument(sample))
         may_be_columns = self.definition.takes_frames and isinstance(result, tuple)
         with _running(subject, TupleResultError if may_be_columns else SaveError):
             by_record = split_result(result, len(sample.frame)) if self.definition.takes_frames else [result]
             wanted = by_record if rows is None else [by_record[row] for row in rows]
             return [Result(value, is_named=has_names(result)) for value in wanted]
 
-    def _make_argument(self, sample: Sample) -> Any:
+    def make_record(self, values: Mapping[Any, Any]) -> dict[Any, Any]:
+        """Return a record of a sample as the functions get it."""
+        record = self.record_class()
+        for name, value in values.items():
+            is_omitted = name in self.definition.omitted_keys and is_null(value)
+            if not is_omitted:
+                record[name] = _copy_cell(value)
+        return record
+
+    def make_argument(self, sample: Sample) -> Any:
+        """Return the record or the DataFrame of a sample, as a copy."""
         if not self.definition.takes_frames:
-            return {name: _copy_cell(value) for name, value in sample.records[0].items()}
+            return self.make_record(sample.records[0])
         frame = sample.frame.copy()
         for name, cells in sample.frame.items():
             if cells.dtype == object and pandas.api.types.infer_dtype(cells).startswith(("mixed", "unknown")):

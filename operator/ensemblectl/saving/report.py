@@ -34,6 +34,8 @@ class SaveReport:
     """The devices on which the members were verified: "CPU", or "GPU" with its type."""
     restart_cause: str | None = None
     """Why a server of the folder's earlier version cannot switch in place. Empty if it can; None for a new folder."""
+    calls: Mapping[str, str] = field(default_factory=dict)
+    """With `predict`: for each model, which of its calls are planned. Or why the function is served whole."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -48,7 +50,8 @@ class SaveReport:
         lines = [f"saved {self.manifest} (members: {formats})", outcome]
         if self.devices:
             lines.append(f"verified on: {', '.join(self.devices)}")
-        lines += self._list_acceleration()
+        lines += _group_lines(self.calls)
+        lines += _group_lines(self.acceleration)
         if self.restart_cause:
             lines.append(f"this version needs a restart or new pods: {self.restart_cause}")
         elif self.restart_cause is not None:
@@ -56,12 +59,13 @@ class SaveReport:
         lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
 
-    def _list_acceleration(self) -> list[str]:
-        """Return one line for all members with the same description, such as the folds of a model."""
-        groups: dict[str, list[str]] = {}
-        for name, description in self.acceleration.items():
-            groups.setdefault(description, []).append(name)
-        return [f"{', '.join(names)}: {description}" for description, names in groups.items()]
-
     def _ipython_display_(self) -> None:
         """Show nothing in a notebook, where the text has just been printed."""
+
+
+def _group_lines(descriptions: Mapping[str, str]) -> list[str]:
+    """Return one line for all members with the same description, such as the folds of a model."""
+    groups: dict[str, list[str]] = {}
+    for name, description in descriptions.items():
+        groups.setdefault(description, []).append(name)
+    return [f"{', '.join(names)}: {description}" for description, names in groups.items()]

@@ -19,6 +19,7 @@ from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import Form, Leaf, Record
+from ensemble_runtime.functions.result_values import to_tensor
 from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.tables.blocks import encode_frame
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS
@@ -37,7 +38,6 @@ from ensemblectl.saving.columns import (
 )
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.records.examples import make_json_example
-from ensemblectl.saving.records.plain_results import to_tensor
 from ensemblectl.saving.records.value_types import identify_null
 
 UNLIMITED = 2**24
@@ -117,7 +117,18 @@ def read_sample(data: Any, max_records: int, *, needs_tensors: bool = False) -> 
     if frame.empty or not frame.columns.is_unique:
         raise SaveError("data: expected at least one record, and distinct names of columns")
     sample = _take_rows(data, frame, _choose_rows(frame, max_records))
-    return sample, _describe_record(sample.frame, sample.records, is_frame, needs_tensors)
+    record = _describe_record(sample.frame, sample.records, is_frame, needs_tensors)
+    return sample, record if is_frame else record.model_copy(update={"omitted": _list_omitted_keys(data, frame)})
+
+
+def _list_omitted_keys(records: Sequence[Mapping[Any, Any]], frame: Any) -> tuple[str | int, ...]:
+    """Return the keys that some records lack, and that none has with a null."""
+    omitted = []
+    for name, series in frame.items():
+        rows = np.flatnonzero(series.isna()).tolist()
+        if rows and not any(name in records[row] for row in rows):
+            omitted.append(name)
+    return tuple(omitted)
 
 
 def take_sample(data: Any, rows: Sequence[int]) -> Sample:

@@ -149,10 +149,12 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
 def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[ItemSpec]:
     # Probes are copies of one record, whose texts would then seem to be common.
     probe_ids = set(map(id, (*probes.missing, *probes.resized)))
-    unchanged = [run.sample for run in runs if id(run) not in probe_ids]
+    # With `predict`, a record may have several runs.
+    unchanged = list({id(run.sample): run.sample for run in runs if id(run) not in probe_ids}.values())
+    specs = [add_category_examples(spec, unchanged) for spec in declare_record(record, [run.sample for run in runs])]
+    specs[0] = specs[0].model_copy(update={"json_only_keys": record.other_keys or None})
     records = [values for sample in unchanged for values in sample.records]
-    specs = declare_record(record, [run.sample for run in runs])
-    return [add_typical_numbers(add_category_examples(spec, unchanged), records) for spec in specs]
+    return [add_typical_numbers(spec, records) for spec in specs]
 
 
 def _limit_inputs(
@@ -210,6 +212,8 @@ def _build_layout(
         functions=tuple(functions),
         members=tuple(member_layouts),
         takes_frames=plain.definition.takes_frames,
+        keeps_state=plain.keeps_state,
+        predict=plain.definition.predict,
         packs_rows=packs_rows,
     )
 

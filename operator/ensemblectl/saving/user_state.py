@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
+from ensemble_runtime.functions.predict.whole import WholeFunction
 from ensemblectl.saving.definition import Definition
 from ensemblectl.saving.user_code import is_user_module, list_names
 
@@ -23,7 +24,7 @@ _ABSENT = object()
 def preserve_user_state(definition: Definition) -> Iterator[None]:
     """Restore the variables, attributes and containers that the user's code reaches, if it has used a GPU."""
     models = [model for model in definition.models if model.mode is not None]
-    if definition.functions_mode is None:
+    if definition.functions_mode is None and not models:
         yield
         return
     from ensemblectl.saving.cpu_calls import CallsInMode  # it imports torch
@@ -34,7 +35,8 @@ def preserve_user_state(definition: Definition) -> Iterator[None]:
     try:
         yield
     finally:
-        if definition.functions_mode.has_changed_calls or any(model.needed_mode for model in models):
+        has_moved_functions = definition.functions_mode is not None and definition.functions_mode.has_changed_calls
+        if has_moved_functions or any(model.needed_mode for model in models):
             snapshot.restore()
 
 
@@ -108,7 +110,7 @@ def _may_cache_tensors(value: object) -> bool:
     """Return whether an object is the user's, a torch module, or a wrapper around one, such as a pipeline."""
     parts = [value, *getattr(value, "__dict__", {}).values()]
     has_module = any(isinstance(part, sys.modules["torch"].nn.Module) for part in parts)
-    return has_module or isinstance(value, SimpleNamespace) or _is_user_class(type(value))
+    return has_module or isinstance(value, SimpleNamespace | WholeFunction) or _is_user_class(type(value))
 
 
 def _clear_if_filled(function: Any, misses: int) -> None:

@@ -16,7 +16,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.metrics import Array
 from ensemble_runtime.functions.member import select_rows
-from ensemble_runtime.functions.transform import ItemFunctions
+from ensemble_runtime.functions.stages import ItemFunctions
 from ensemble_runtime.transforms.base import Tensors, slice_rows, take_row
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
@@ -33,7 +33,7 @@ class ItemCombiner:
         self._row_items = row_items
         self._chain = load_chain(request, fetch_transform_files(request, cache))
         self._batch_starts = np.cumsum([0, *map(_count_items, request.batches)])
-        self._row_counts = np.bincount(row_items)
+        self._row_counts = np.bincount(row_items, minlength=self._batch_starts[-1])
         self._skips_preprocessing = has_postprocess(request) and len(request.transforms) == 1
         self.outputs = tuple(spec for spec in self._chain.signature.outputs if not spec.on_request)
         """The specs of the results."""

@@ -151,7 +151,7 @@ def test_other_layouts_of_a_request(url):
         ({"lines": "none"}, "expected an array"),
         ({"codes": json.loads("[" * 40 + "]" * 40)}, "32 levels"),
         ({"codes": ["x" * 2**22]}, "at most"),
-        ({"weights": [[1.0]]}, "row 1"),
+        ({"weights": [[1.0]]}, "item 1: weights"),
         ({"weights": ["one", "two"]}, "weights"),
         ({"weights": [0] * 600_000}, "padded"),
     ],

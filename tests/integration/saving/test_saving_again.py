@@ -16,7 +16,7 @@ import ensemblectl
 from ensemble_runtime.config.calibration import Calibration, TensorRange
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.authoring.manifest import build_document
-from ensemblectl.saving import run
+from ensemblectl.saving import writer
 from ensemblectl.saving.settings.earlier import Earlier
 from ensemblectl.saving.settings.edits import to_tree
 from ensemblectl.saving.settings.merge import merge_settings
@@ -163,7 +163,7 @@ def test_argument_is_merged_although_only_a_cluster_has_its_secret(tmp_path):
     ],
 )
 def test_invalid_argument_is_rejected_before_any_export(tmp_path, monkeypatch, manifest, message):
-    monkeypatch.setattr(run, "store_member", lambda *_, **__: pytest.fail("a member was exported"))
+    monkeypatch.setattr(writer, "store_member", lambda *_, **__: pytest.fail("a member was exported"))
     with pytest.raises(EnsembleError, match=message):
         save(tmp_path / "saved", manifest=manifest)
     assert not (tmp_path / "saved").exists()

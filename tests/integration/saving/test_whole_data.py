@@ -26,7 +26,7 @@ HISTORY = pd.DataFrame({"visits": np.arange(ROWS) % 7 + 1.0}, index=np.arange(RO
 
 @pytest.fixture(autouse=True)
 def small_sample(monkeypatch):
-    monkeypatch.setattr(run, "_MAX_BATCHED_RECORDS", SAMPLED)
+    monkeypatch.setattr(run, "_MAX_RECORDS", SAMPLED)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from ensemblectl.saving.probes import MAX_PROBED_COLUMNS
 from ensemblectl.saving.sample import Sample, can_hold_null, list_free_texts
 
 _NEIGHBOURS = 16
-_NEW_TEXT = "unseen"
+NEW_TEXT = "unseen"
 _YEAR_FIRST = re.compile(r"\d{4}[-/.]\d\d?[-/.]\d\d?")
 _YEAR_LAST = re.compile(r"\d\d?(?P<separator>[-/.])\d\d?(?P=separator)(?P<year>\d{4}|\d\d)")
 _DATE_WITH_NAME = re.compile(r"(\d\d?[- ][A-Za-z]{3,9}[- ]|[A-Za-z]{3,9} \d\d?,? )\d{2,4}")
@@ -34,7 +34,7 @@ def describe_odd_record(plain: PlainEnsemble, run: Run, layout: Record) -> str |
 def _list_causes(plain: PlainEnsemble, run: Run, layout: Record) -> Iterator[str]:
     texts = [column.name for column in list_free_texts(layout)]
     for name in texts:
-        for date in _respell_date(run.sample.records[0][name]):
+        for date in respell_date(run.sample.records[0][name]):
             for function in _try_date(plain, run, {name: date}):
                 yield (
                     f"a date of another format in '{name}' changes what function '{function}' returns for other "
@@ -45,10 +45,10 @@ def _list_causes(plain: PlainEnsemble, run: Run, layout: Record) -> Iterator[str
     nullable = [column for column in layout.columns if can_hold_null(run.sample.frame[column.name].dtype)]
     nulls = {column.name: get_null(column) for column in nullable}
     yield from _try_columns(plain, run, nulls, "a null")
-    yield from _try_columns(plain, run, dict.fromkeys(texts, _NEW_TEXT), "a new string")
+    yield from _try_columns(plain, run, dict.fromkeys(texts, NEW_TEXT), "a new string")
 
 
-def _respell_date(text: object) -> Iterator[str]:
+def respell_date(text: object) -> Iterator[str]:
     """Yield dates in other formats, if the text begins with a date."""
     if not isinstance(text, str):
         return

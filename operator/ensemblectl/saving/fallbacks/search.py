@@ -65,6 +65,9 @@ def _list_fallbacks(definition: Definition, record: Record, error: SaveError) ->
     if isinstance(error, LastFunctionError) and not (definition.has_rule or definition.keeps_types):
         note = "function 'combine' fails on NumPy arrays, so it gets the types that the models return"
         yield _Fallback(replace(definition, keeps_types=True), note, "with the models' own types")
+    if definition.omitted_keys and not definition.takes_frames:
+        note = "the code fails on records of `data` that lack a key, so those get None, and clients must send null"
+        yield _Fallback(replace(definition, omitted_keys=()), note)
     if definition.is_batched and definition.has_user_code:
         cause = str(error).partition(";")[0]
         note = f"the functions get DataFrames of one row, which is slower than batches; the cause: {cause}"

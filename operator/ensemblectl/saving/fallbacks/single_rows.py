@@ -22,7 +22,7 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.independence import describe_dependence
 from ensemblectl.saving.plain import PlainEnsemble, Run
 from ensemblectl.saving.probes import MAX_PROBED_COLUMNS
-from ensemblectl.saving.records.plain_results import is_json_result
+from ensemblectl.saving.records.plain_results import find_family
 from ensemblectl.saving.reference.whole_data import describe_index
 from ensemblectl.saving.sample import Sample, can_hold_null, to_frame
 from ensemblectl.saving.widening.variations import resize_lists
@@ -122,18 +122,12 @@ def _is_same(together: Run, runs: Sequence[Run]) -> bool:
         if expected.keys() != actual.keys():
             return False
         for name, values in expected.items():
-            family = _find_family(values)
-            if family != _find_family(actual[name]):
+            family = find_family(values)
+            if family != find_family(actual[name]):
                 return False
             paired = pairs.setdefault((name, family), PairedValues(name, is_json=family == "json"))
             paired.add(row, values, actual[name])
     return not any(paired.compare(FP32).mismatched_rows for paired in pairs.values())
-
-
-def _find_family(values: Any) -> str:
-    if is_json_result(values):
-        return "json"
-    return "text" if values.dtype.kind == "O" else "number"
 
 
 def _has_same_outputs(together: Run, row: int, run: Run) -> bool:

@@ -26,7 +26,7 @@ GENERATED = (
     "verification.uri|sha256",
     "transforms.Functions.allowCode",
     "transforms.Functions.files.*.uri|sha256",
-    "transforms.Functions.options.batched",
+    "transforms.Functions.options.batched|predict|sentRecords",
     *_in_tensors("datatype|shape|columns|columnTypes|positions|mediaTypes"),
 )
 """These follow from the arguments of `save`, so no setting can change them."""

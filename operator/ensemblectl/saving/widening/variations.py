@@ -116,7 +116,7 @@ def vary_results(plain: PlainEnsemble, layout: Record, run: Run) -> list[Result]
 
     That reaches branches such as `None if score < 0.01` or `max(0, amount - 100)`. No member runs.
     """
-    if plain.definition.combine is None:
+    if plain.definition.combine is None or plain.definition.predict is not None:
         return []
 
     def combine(changes: Changes, outputs: Mapping[str, Flat]) -> list[Result]:
