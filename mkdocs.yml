@@ -115,6 +115,7 @@ nav:
           - reference/combinations.md
           - CLI: reference/cli.md
           - reference/python-api.md
+          - reference/predict.md
           - runtime.md
           - reference/glossary.md
       - Requests and data:
