@@ -118,8 +118,9 @@ def run_trials(ensemble: Ensemble, seed: int) -> Iterator[Trial]:
 
 def _summarize(name: str, trials: Sequence[Trial]) -> list[str]:
     refits = [trial for trial in trials if not trial.mistake]
-    harmful = [trial for trial in trials if trial.mistake and trial.harm > CLEAR_HARM]
-    slight = [trial for trial in trials if trial.mistake and SLIGHT_HARM < trial.harm <= CLEAR_HARM]
+    broken = [trial for trial in trials if trial.mistake]
+    harmful = [trial for trial in broken if trial.harm > CLEAR_HARM]
+    slight = [trial for trial in broken if SLIGHT_HARM < trial.harm <= CLEAR_HARM]
     row = [name, _format_share([trial.has_passed for trial in refits])]
     row.append(_format_share([trial.sums.rows.passed >= 0.95 * trial.sums.rows.total for trial in refits]))
     for mistakes in (harmful, slight):

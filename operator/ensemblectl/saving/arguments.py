@@ -168,28 +168,36 @@ def declare_arguments(
         float_dtype: The dtype to which all its members convert floats, if there is one.
         needs_examples: Whether its members may hold fitted encoders, which must also load without the samples file.
     """
-    specs = []
+    specs: list[TensorSpec] = []
     for leaf in layout.leaves:
         if leaf.matrix is not None:
             specs += _declare_matrix(leaf, leaf.matrix.capacity, rows)
-            continue
-        tables = group_by_tensor(leaf.columns)
-        for name in leaf.tensors:
-            arrays = [tensors[name] for tensors in rows]
-            if leaf.columns:
-                columns = [_measure_column(column, arrays) for column in tables[name]]
-                fields = declare_table(name, columns, choose_max_bytes(columns))
-            else:
-                is_converted = float_dtype is not None and np.dtype(leaf.dtype).kind == "f"
-                datatype, _ = find_datatype(name, [np.zeros(0, float_dtype if is_converted else leaf.dtype)])
-                fields = {"name": name, "datatype": datatype}
-                fields |= {"max_bytes": MAX_PADDED_TEXT_BYTES} if datatype is Datatype.BYTES else {}
-            fields["shape"] = merge_shapes(f"'{name}'", (values.shape[1:] for values in arrays))
-            is_small = -1 not in fields["shape"] and math.prod(fields["shape"]) <= _MAX_EXAMPLE_WIDTH
-            has_categories = bool(leaf.columns) and not fields["datatype"].fractions
-            if is_small and (needs_examples or has_categories):
-                fields["examples"] = _choose_examples(arrays, fields["datatype"])
-            specs.append(TensorSpec(**fields, **declare_infinity(arrays)))
+        else:
+            specs += _declare_leaf(leaf, rows, float_dtype, needs_examples)
+    return specs
+
+
+def _declare_leaf(
+    leaf: Leaf, rows: Sequence[Tensors], float_dtype: str | None, needs_examples: bool
+) -> list[TensorSpec]:
+    specs = []
+    tables = group_by_tensor(leaf.columns)
+    for name in leaf.tensors:
+        arrays = [tensors[name] for tensors in rows]
+        if leaf.columns:
+            columns = [_measure_column(column, arrays) for column in tables[name]]
+            fields = declare_table(name, columns, choose_max_bytes(columns))
+        else:
+            is_converted = float_dtype is not None and np.dtype(leaf.dtype).kind == "f"
+            datatype, _ = find_datatype(name, [np.zeros(0, float_dtype if is_converted else leaf.dtype)])
+            fields = {"name": name, "datatype": datatype}
+            fields |= {"max_bytes": MAX_PADDED_TEXT_BYTES} if datatype is Datatype.BYTES else {}
+        fields["shape"] = merge_shapes(f"'{name}'", (values.shape[1:] for values in arrays))
+        is_small = -1 not in fields["shape"] and math.prod(fields["shape"]) <= _MAX_EXAMPLE_WIDTH
+        has_categories = bool(leaf.columns) and not fields["datatype"].fractions
+        if is_small and (needs_examples or has_categories):
+            fields["examples"] = _choose_examples(arrays, fields["datatype"])
+        specs.append(TensorSpec(**fields, **declare_infinity(arrays)))
     return specs
 
 

@@ -5,7 +5,7 @@ The capacities are coarse, so two trainings usually choose the same one. A folde
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -33,24 +33,40 @@ def describe_matrix(definition: Definition, function: int, tensor: str, values: 
     models = definition.list_models(function)
     form = find_form(values[0])
     has_code = definition.functions[function].selection is None
-    if not has_code or any(model.is_network or model.preprocess is not None for model in models):
+    needs_exact_width = any(model.is_network or model.preprocess is not None for model in models)
+    if form is None or needs_exact_width or not has_code:
         return None
-    if form is None or not all(_is_similar_matrix(value, values[0]) for value in values):
+    if not all(_is_similar_matrix(value, values[0]) for value in values):
         return None
+    describe = _describe_sparse if form is Form.SPARSE else _describe_dense
+    return describe(form, tensor, values, models, definition.earlier_widths)
+
+
+def _describe_sparse(
+    form: Form, tensor: str, values: Sequence[Any], models: Sequence[Model], earlier_widths: Mapping[str, int]
+) -> Leaf:
+    width = values[0].shape[1]
+    capacity = _choose_dense_capacity(width, form, earlier_widths.get(tensor, 0))
+    earlier_entries = earlier_widths.get(tensor + SPARSE_SUFFIXES[0], 0)
+    is_sparse = bool(earlier_entries) or not capacity or not any(map(has_dense_trees, models))
+    if is_sparse:
+        capacity = _choose_entry_capacity(values, earlier_entries)
+    dtype = np.result_type(*{value.dtype for value in values}).name
+    return Leaf(
+        form=form, tensor=tensor, dtype=dtype, matrix=Matrix(width=width, capacity=capacity, is_sparse=is_sparse)
+    )
+
+
+def _describe_dense(
+    form: Form, tensor: str, values: Sequence[Any], models: Sequence[Model], earlier_widths: Mapping[str, int]
+) -> Leaf | None:
     width = np.shape(values[0])[1]
     names = tuple(values[0].columns) if form is Form.FRAME else ()
-    capacity = _choose_dense_capacity(width, form, definition.earlier_widths.get(tensor, 0))
-    if form is Form.SPARSE:
-        earlier_entries = definition.earlier_widths.get(tensor + SPARSE_SUFFIXES[0], 0)
-        is_sparse = bool(earlier_entries) or not capacity or not any(map(has_dense_trees, models))
-        capacity = _choose_entry_capacity(values, earlier_entries) if is_sparse else capacity
-        matrix = Matrix(width=width, capacity=capacity, is_sparse=is_sparse)
-        return Leaf(form=form, tensor=tensor, dtype=np.result_type(*{x.dtype for x in values}).name, matrix=matrix)
-
+    capacity = _choose_dense_capacity(width, form, earlier_widths.get(tensor, 0))
     if not capacity or any(model.kind is not Kind.TABULAR for model in models):
         return None
     rows = np.concatenate([value.to_numpy(np.float64) if names else to_array(value) for value in values])
-    may_grow = tensor in definition.earlier_widths or _has_indicators(rows)
+    may_grow = tensor in earlier_widths or _has_indicators(rows)
     if not may_grow or not all(_reads_plain_numbers(model, width, names) for model in models):
         return None
     dtype = "float32" if rows.dtype == np.float32 else "float64"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,7 +33,7 @@ def read_widths(folder: Path) -> dict[str, int]:
     """Return the width of each input that has spare columns in a folder."""
     spec = read_spec(folder)
     inputs = () if spec is None else spec.inputs
-    return {tensor.name: tensor.shape[-1] for tensor in inputs if tensor.spare_columns and tensor.shape}
+    return {tensor.name: math.prod(tensor.shape) for tensor in inputs if tensor.spare_columns}
 
 
 def find_restart_cause(folder: Path, draft: Path, warnings: list[str]) -> str | None:
@@ -49,8 +50,8 @@ def find_restart_cause(folder: Path, draft: Path, warnings: list[str]) -> str | 
 
 
 def _list_client_changes(earlier: ItemSignature, new: ItemSignature) -> Iterator[str]:
-    before = [name for spec in earlier.inputs for name in spec.columns or (spec.name,)]
-    after = [name for spec in new.inputs for name in spec.columns or (spec.name,)]
+    before = _list_keys(earlier)
+    after = _list_keys(new)
     yield from (f"input '{name}' is new" for name in after if name not in before)
     yield from (f"input '{name}' is gone" for name in before if name not in after)
     yield from list_breaking_changes(earlier, new)
@@ -60,6 +61,13 @@ def _list_client_changes(earlier: ItemSignature, new: ItemSignature) -> Iterator
             yield f"output '{spec.name}' is new"
         elif spec.classes != outputs[spec.name].classes:
             yield f"output '{spec.name}' has other classes"
+
+
+def _list_keys(signature: ItemSignature) -> list[str]:
+    keys: list[str] = []
+    for spec in signature.inputs:
+        keys += spec.columns or (spec.name,)
+    return keys
 
 
 def _read_wheels(folder: Path) -> dict[str, bytes]:

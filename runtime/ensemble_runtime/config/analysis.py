@@ -147,13 +147,14 @@ def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
     for part in parts:
         members = {name: pooled.members.get(name, Share()) + share for name, share in part.members.items()}
         disagreeing = Counter(pooled.disagreeing_rows) + Counter(part.disagreeing_rows)
+        differences = (pooled.differences or ()) + (part.differences or ())
         pooled = AnalysisSums(
             rows=pooled.rows + part.rows,
             members=pooled.members | members,
             failed_rows=pooled.failed_rows + part.failed_rows,
             timings=pooled.timings + part.timings,
             log_slowdown=pooled.log_slowdown + part.log_slowdown,
-            differences=pool_differences([*(pooled.differences or ()), *(part.differences or ())]) or None,
+            differences=pool_differences(differences) or None,
             disagreeing_rows=dict(disagreeing.most_common(_MAX_KEYS)) or None,
         )
     return pooled
@@ -223,9 +224,10 @@ def _select_differences(analysis: Analysis, sums: AnalysisSums) -> list[Differen
     """Return the differences that decide the analysis. There are none if the agreeing rows decide it."""
     if analysis.min_agreement is not None or analysis.tolerance is not None:
         return []
-    ignored = tuple(key + separator for key in analysis.ignored_keys or () for separator in ".[ ")
     predictions = select_predictions(sums.differences or ())
-    results = [each for each in predictions if not each.member and not f"{each.key}.".startswith(ignored)]
+    results = [each for each in predictions if not each.member]
+    for key in analysis.ignored_keys or ():
+        results = [each for each in results if not each.is_within(key)]
     if not results or analysis.min_member_agreement is not None:
         return results
     return results + [each for each in predictions if each.member]
@@ -264,12 +266,16 @@ def _check_differences(analysis: Analysis, sums: AnalysisSums, differences: list
         if (is_final and not is_small_class) or difference.is_significant(analysis.confidence):
             failed.append(difference)
     if failed:
-        results = [difference.describe() for difference in failed if not difference.member]
-        members = [difference.describe() for difference in failed if difference.member]
-        cause = ", ".join(results[:_NAMED_KEYS] + members[:_NAMED_KEYS])
-        yield _Finding(Outcome.FAILED, "LowAgreement" if results else "LowMemberAgreement", f"{cause}, {_SCALE}")
+        yield _describe_failure(failed)
     elif excessive and not is_final:
         yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed, because {excessive[0].describe()}")
+
+
+def _describe_failure(failed: list[Difference]) -> _Finding:
+    results = [difference.describe() for difference in failed if not difference.member]
+    members = [difference.describe() for difference in failed if difference.member]
+    cause = ", ".join(results[:_NAMED_KEYS] + members[:_NAMED_KEYS])
+    return _Finding(Outcome.FAILED, "LowAgreement" if results else "LowMemberAgreement", f"{cause}, {_SCALE}")
 
 
 def _check_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[_Finding]:
@@ -313,7 +319,9 @@ def _summarize_differences(sums: AnalysisSums, differences: list[Difference], re
     if reason == "ChecksPassed":
         largest = next(difference for difference in differences if difference.measure is not Measure.CLASS)
         summary = f"; {largest.describe()}"
-        changed = {each.key for each in sums.differences or () if each.paired and not each.member}
+        reported = sums.differences or ()
+        results = [each for each in reported if not each.member]
+        changed = {each.key for each in results if each.paired}
         skipped = sorted(changed - {difference.key for difference in differences})
         if skipped:
             summary += f"; left out as constant, random or ignored: {', '.join(skipped[:_NAMED_KEYS])}"

@@ -117,6 +117,10 @@ class Difference(Schema):
         affects_most_rows = self.measure not in (Measure.CLASS, Measure.PRESENCE) and 2 * self.events > self.rows
         return self.load > 1 and (self.events >= _MIN_EVENTS or affects_most_rows)
 
+    def is_within(self, key: str) -> bool:
+        """Return whether it belongs to a key, or to a part of that."""
+        return self.key == key or self.key.startswith((f"{key}.", f"{key}[", f"{key} ("))
+
     def is_significant(self, confidence: float) -> bool:
         """Return whether chance does not explain the excess, by a normal approximation."""
         # Lost rows are binomial, and other sums are taken for compound Poisson.
@@ -167,7 +171,7 @@ def select_predictions(differences: Sequence[Difference]) -> list[Difference]:
 
 def _select_measures(parts: Sequence[Difference]) -> Iterator[Difference]:
     classes = [part for part in parts if part.measure is Measure.CLASS]
-    measures = {part.measure: part for part in parts if part.measure is not Measure.CLASS and part.is_prediction}
+    measures = {part.measure: part for part in parts if part.is_prediction}  # a class has no varying rows
     if Measure.INTEGERS in measures and Measure.RANKING in measures:
         # A list of integers holds either IDs or quantities, and a refit is close only by the right measure.
         del measures[max(Measure.INTEGERS, Measure.RANKING, key=lambda measure: measures[measure].load)]

@@ -50,12 +50,14 @@ class DifferenceMeter:
     def __init__(self, specs: Sequence[TensorSpec], member: str = "") -> None:
         self._specs = specs
         self._member = member
-        self._json_outputs = {spec.name for spec in specs if isinstance(spec, ItemSpec) and spec.is_json}
+        items = [spec for spec in specs if isinstance(spec, ItemSpec)]
+        declared = [spec for spec in specs if spec.kind]
+        self._json_outputs = {spec.name for spec in items if spec.is_json}
         self._warm_up_records = _WARM_UP_RECORDS if self._json_outputs else 0
         self._path_counts: Counter[Path] = Counter()
         self.usual_keys: set[Path] = set()
         """The keys of JSON results that most records have. Other keys may be a client's values."""
-        self._extractor = FeatureExtractor(self.usual_keys, {spec.name for spec in specs if spec.kind and spec.scores})
+        self._extractor = FeatureExtractor(self.usual_keys, {spec.name for spec in declared if spec.scores})
         self._keys: dict[tuple[str, bool], None] = {}
         self._classes: set[_Identity] = set()
         self._reservoir: list[tuple[Features, Features]] = []
@@ -122,12 +124,15 @@ class DifferenceMeter:
     def _add_to_reservoir(self, old: Features, new: Features) -> None:
         """Keep a uniform sample of all records, because consecutive ones may come from the same client."""
         self._records += 1
-        pair = {key: old[key] for key in self._keys if key in old}, {key: new[key] for key in self._keys if key in new}
+        pair = self._select_keys(old), self._select_keys(new)
         position = self._random.randrange(self._records)
         if len(self._reservoir) < _RESERVOIR_RECORDS:
             self._reservoir.append(pair)
         elif position < _RESERVOIR_RECORDS:
             self._reservoir[position] = pair
+
+    def _select_keys(self, features: Features) -> Features:
+        return {key: features[key] for key in self._keys if key in features}
 
     def _add_distances(
         self, key: str, old: Feature, new: Feature, again: Feature, other_old: Feature, other_new: Feature

@@ -479,6 +479,12 @@ class FeatureTable:
         return map_row_groups(apply, self._varying, tables)[0]
 
 
+def _list_used_columns(features: Sequence[Feature], inputs: Sequence[TensorSpec]) -> list[InputColumn]:
+    columns = list_columns(inputs)
+    has_spare_columns = len(inputs) == 1 and inputs[0].spare_columns
+    return columns[: len(features)] if has_spare_columns and features else columns
+
+
 def _match_features(
     features: Sequence[Feature], member: Member, inputs: Sequence[TensorSpec]
 ) -> list[tuple[Feature, InputColumn]]:
@@ -489,9 +495,7 @@ def _match_features(
     Raises:
         ModelInvalidError: Columns are missing, or their order is ambiguous.
     """
-    columns = list_columns(inputs)
-    if len(inputs) == 1 and inputs[0].spare_columns and 0 < len(features) <= len(columns):
-        return list(zip(features, columns, strict=False))
+    columns = _list_used_columns(features, inputs)
     by_name = {column.name: column for column in columns if column.name}
     if member.columns and set(member.columns) == by_name.keys() and len(by_name) == len(columns):
         columns = [by_name[name] for name in member.columns]
