@@ -23,6 +23,8 @@ import ensemblectl
 BROKEN_WEEK = 3
 WINDOW_WEEKS = 8
 LIVE_WEEK = 8
+UNSEEN_WORD = " urgent"
+"""Only clients send it, so the tensors of the results lack its branch."""
 
 
 def draw_sales(week, count=300):
@@ -60,16 +62,23 @@ def train_shops(table, target, is_broken):
 def train_messages(table, target, is_broken):
     vectorizer = TfidfVectorizer().fit(table["text"])
 
-    def vectorize(frame):
-        return vectorizer.transform(frame["text"])
+    def vectorize(record):
+        return vectorizer.transform([record["text"]])
 
-    def respond(mean, frame):
-        spam = mean[:, 1]
-        return {"score": spam, "label": np.where(spam > 0.5, "spam", "ham"), "risk": [f"{x:.2%}" for x in spam]}
+    def respond(mean, record):
+        spam = float(mean[0, 1])
+        result = {"score": spam, "label": "spam" if spam > 0.5 else "ham", "risk": f"{spam:.2%}"}
+        return result | {"hold": "review"} if record["text"].endswith(UNSEEN_WORD) and spam > 0.2 else result
 
+    rows = vectorizer.transform(table["text"])
     labels = 1 - target if is_broken else target
     models = {"linear": LogisticRegression(), "bayes": MultinomialNB()}
-    return {name: (model.fit(vectorize(table), labels), vectorize) for name, model in models.items()}, respond
+    return {name: (model.fit(rows, labels), vectorize) for name, model in models.items()}, respond
+
+
+def predict(members, respond, sent):
+    outputs = [getattr(model, "predict_proba", model.predict)(function(sent)) for model, function in members.values()]
+    return respond(np.mean(outputs, axis=0), sent)["score"]
 
 
 def main(folder, name, week, settings="{}"):
@@ -78,14 +87,17 @@ def main(folder, name, week, settings="{}"):
     target = table.pop("target")
     members, respond = train(table, target, week == BROKEN_WEEK)
 
-    live = draw(LIVE_WEEK, 1280).drop(columns="target")
-    outputs = [getattr(model, "predict_proba", model.predict)(function(live)) for model, function in members.values()]
-    scores = respond(np.mean(outputs, axis=0), live)["score"]
+    live = draw(LIVE_WEEK, 320).drop(columns="target")
+    if name == "shops":
+        scores = predict(members, respond, live)
+    else:
+        live.loc[::3, "text"] += UNSEEN_WORD
+        scores = np.array([predict(members, respond, record) for record in live.to_dict("records")])
     (folder / f"{week}.json").write_text(json.dumps({"records": live.to_dict("records"), "scores": scores.tolist()}))
 
     manifest = {"spec": {"rollout": {"analysis": {}}, "devices": {"kinds": ["CPU"], "max": 1}} | json.loads(settings)}
-    options = {"postprocess": respond, "batched": True, "verify": False, "manifest": manifest}
-    print(ensemblectl.save(folder / name, members, data=table[-100:], **options))
+    options = {"postprocess": respond, "batched": name == "shops", "verify": False, "manifest": manifest}
+    print(ensemblectl.save(folder / name, members, data=table[-20:], **options))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,16 @@ from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Share
 from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, pool_differences
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.evaluation.agreement import Agreement, OfflineCombiner, Outputs, find_finite_rows, select_measure
-from ensemble_runtime.evaluation.result_agreement import SCALE_BYTES, SCALE_ROWS, ResultComparator, flatten_result
+from ensemble_runtime.evaluation.result_agreement import (
+    SCALE_BYTES,
+    SCALE_ROWS,
+    Leaves,
+    ResultComparator,
+    flatten_result,
+    flatten_whole_result,
+    is_whole,
+    read_result,
+)
 from ensemble_runtime.evaluation.result_differences import DifferenceMeter
 from ensemble_runtime.evaluation.result_features import Path
 
@@ -74,6 +83,7 @@ class ItemComparator:
     ) -> None:
         """`usual_keys` may be reported; see `DifferenceMeter`."""
         self._usual_keys = usual_keys
+        self._specs = specs
         self._declared = [index for index, spec in enumerate(specs) if spec.kind is not None]
         self._others = [index for index, spec in enumerate(specs) if spec.kind is None]
         self._other_specs = [specs[index] for index in self._others]
@@ -87,17 +97,24 @@ class ItemComparator:
         return sum((self._compare_item(expected, actual, item) for item in range(len(expected[0]))), Share())
 
     def _compare_item(self, expected: Outputs, actual: Outputs, item: int) -> Share:
+        if is_whole(expected, item) or is_whole(actual, item):
+            results = [read_result(self._specs, outputs, item) for outputs in (expected, actual)]
+            return self._compare_leaves(*map(flatten_whole_result, results))
         leaves = []
         rows = []
         for outputs in (expected, actual):
             leaves.append(flatten_result(self._other_specs, [outputs[index][item] for index in self._others]))
             rows.append([outputs[index][item : item + 1] for index in self._declared])
-        share = self._results.compare(*leaves)
-        self.disagreeing_rows.update(set(map(self._name_key, self._results.disagreeing_paths)))
+        share = self._compare_leaves(*leaves)
         if not self._declared:
             return share
         declared = self._rows.compare(*rows)
         return Share(total=min(share.total, declared.total), passed=min(share.passed, declared.passed))
+
+    def _compare_leaves(self, expected: Leaves, actual: Leaves) -> Share:
+        share = self._results.compare(expected, actual)
+        self.disagreeing_rows.update(set(map(self._name_key, self._results.disagreeing_paths)))
+        return share
 
     def _name_key(self, path: Sequence[str | int]) -> str:
         keys = tuple(key for key in path if isinstance(key, str))

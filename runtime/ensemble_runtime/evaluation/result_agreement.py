@@ -13,6 +13,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -43,6 +44,32 @@ def flatten_result(specs: Sequence[TensorSpec], outputs: Sequence[Array]) -> Lea
         else:
             leaves[spec.name,] = values
     return leaves
+
+
+def is_whole(outputs: Sequence[Array], row: int) -> bool:
+    """Return whether a batch has a dictionary for each record, because some result does not fit the tensors."""
+    return isinstance(outputs[0][row], dict)
+
+
+def read_result(specs: Sequence[TensorSpec], outputs: Sequence[Array], row: int) -> dict[str, Any]:
+    """Return one record's array or JSON value for each output."""
+    if is_whole(outputs, row):
+        return dict(outputs[0][row])
+    result = {}
+    for spec, values in zip(specs, outputs, strict=True):
+        value = np.asarray(values[row])
+        is_json = isinstance(spec, ItemSpec) and spec.is_json
+        result[spec.name] = json.loads(value.item()) if is_json else value
+    return result
+
+
+def flatten_whole_result(result: dict[str, Any]) -> Leaves:
+    """Return the leaves that a value of `read_result` has as JSON."""
+
+    def convert(value: Array | bytes) -> Any:
+        return value.decode(errors="replace") if isinstance(value, bytes) else value.tolist()
+
+    return dict(_flatten_value((), json.loads(json.dumps(result, default=convert))))
 
 
 def _flatten_value(path: Path, value: object) -> Iterator[tuple[Path, Array]]:

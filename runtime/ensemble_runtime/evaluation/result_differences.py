@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 import zlib
 from collections import Counter, defaultdict
@@ -15,6 +14,7 @@ from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, Measure
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.evaluation.agreement import Outputs
+from ensemble_runtime.evaluation.result_agreement import read_result
 from ensemble_runtime.evaluation.result_features import Feature, FeatureExtractor, Features, Path, list_paths
 
 _WARM_UP_RECORDS = 16
@@ -88,20 +88,18 @@ class DifferenceMeter:
         return differences
 
     def _read_result(self, outputs: Outputs, row: int) -> Result:
-        result = {}
-        for spec, values in zip(self._specs, outputs, strict=True):
-            value = np.asarray(values[row])
-            if spec.name in self._json_outputs:
-                result[spec.name] = json.loads(value.item())
-            elif spec.kind is OutputKind.BINARY and value.size == 1:
+        result = read_result(self._specs, outputs, row)
+        for spec in self._specs:
+            value = result.get(spec.name)
+            if spec.kind in (OutputKind.UNCERTAINTY, OutputKind.VARIANCE):
+                result.pop(spec.name, None)
+            elif spec.kind is OutputKind.BINARY and isinstance(value, np.ndarray | float) and np.size(value) == 1:
                 result[spec.name] = np.append(1 - value, value)
-            elif spec.kind not in (OutputKind.UNCERTAINTY, OutputKind.VARIANCE):
-                result[spec.name] = value
         return result
 
     def _learn_keys(self, result: Result) -> None:
         for output in self._json_outputs:
-            self._path_counts.update(list_paths((output,), result[output]))
+            self._path_counts.update(list_paths((output,), result.get(output)))
         self._warm_up_records -= 1
         if not self._warm_up_records:
             usual = [path for path, count in self._path_counts.items() if 2 * count > _WARM_UP_RECORDS]

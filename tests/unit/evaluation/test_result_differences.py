@@ -152,3 +152,10 @@ def test_repeated_request_counts_once() -> None:
     varied = comparator.compare(serve(flag, SCORES), serve(flag, REFITTED), range(320))
     probes = comparator.compare(serve(flag, np.full(640, 0.51)), serve(flag, np.full(640, 0.49)), [999] * 640)
     assert decide(pool([varied, probes])).reason == "ChecksPassed"
+
+
+def test_results_that_do_not_fit_the_tensors_are_compared_with_those_that_do() -> None:
+    for scores, reason in ((SCORES, "ChecksPassed"), (SHUFFLED, "LowAgreement")):
+        whole = np.array([{"out": score} for score in scores.tolist()])
+        sums = create_comparator().compare(serve(float, SCORES), MirrorResult([whole], {}, {}, is_postprocessed=True))
+        assert decide(sums).reason == decide(sums, min_agreement=0.9).reason == reason

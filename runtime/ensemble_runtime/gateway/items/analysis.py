@@ -7,18 +7,21 @@ copies are `is_background`, so no response, request metric or prediction log inc
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
@@ -27,14 +30,19 @@ from ensemble_runtime.dispatch.stage.leases import Item, ItemLease
 from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline, TransformStage
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.live_agreement import MirrorResult
+from ensemble_runtime.evaluation.result_agreement import read_result
 from ensemble_runtime.gateway.analysis import MAX_BYTES, MAX_ROWS, MIN_PAUSE_SECONDS, Mirror, time_versions
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.analysis_table import AnalysisTable
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.versions import Versions
+from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
 
 _PAUSE_FACTOR = 2
 """The pause after a comparison, as a multiple of its duration. That includes the time in queues, so load extends it."""
+_OTHER_KEYS = "other keys"
+"""Stands for the keys of a result that no output declares, which may be a client's values."""
 _TRANSFORM_ERRORS = (Verdict.BAD_ITEM, Verdict.ITEM_TOO_LARGE, Verdict.TRANSFORM_FAILED)
 
 
@@ -59,6 +67,24 @@ def _hash_item(item: Item) -> int:
     for data in item.inputs:
         digest = zlib.crc32(repr(data.tolist()).encode() if data.dtype == object else data.tobytes(), digest)
     return digest
+
+
+def _list_results(lease: ItemLease, specs: Sequence[ItemSpec]) -> Iterator[dict[str, Any]]:
+    """Yield each record's value for each output, although some do not fit the tensors."""
+    for batch in lease.list_result_batches():
+        for row in range(count_rows(batch)):
+            if WHOLE_RESULT in batch:
+                yield _parse_whole_result(batch[WHOLE_RESULT][row], specs)
+            else:
+                yield read_result(specs, [batch[spec.name] for spec in specs], row)
+
+
+def _parse_whole_result(whole: WholeResult, specs: Sequence[ItemSpec]) -> dict[str, Any]:
+    value = json.loads(join_whole_result(whole))
+    if not isinstance(value, dict):
+        return {specs[0].name: value}
+    result = {spec.name: value.pop(spec.name) for spec in specs if spec.name in value}
+    return result | {_OTHER_KEYS: value} if value else result
 
 
 class _FirstRows:
@@ -114,6 +140,8 @@ class ItemMirror(Mirror):
             for version in (versions.current, versions.candidate)
         ]
         self._keeps_outputs = keeps_outputs(arena.config)
+        functions = find_functions_options(arena.config)
+        self._has_last_function = functions is not None and functions.outputs is not None
         self._batch_items = min(self._max_rows, stage.max_items) if is_batched(arena.config.transforms or ()) else 1
         self._items: list[Item] = []
         self._held_bytes = 0
@@ -180,6 +208,7 @@ class ItemMirror(Mirror):
         try:
             lease.write_items(items)
             lease.observer = first_rows
+            lease.accepts_whole_results = self._has_last_function
             pipeline.submit(lease, options, done.put_nowait)
             outcome = await done.get()
         finally:
@@ -191,7 +220,11 @@ class ItemMirror(Mirror):
 
     def _read_result(self, lease: ItemLease, first_rows: _FirstRows) -> MirrorResult:
         indices = [index for index, spec in enumerate(self._stage.signature.outputs) if not spec.on_request]
-        served = [np.asarray(lease.output(index)) for index in indices]
+        if lease.has_whole_results:
+            specs = [self._stage.signature.outputs[index] for index in indices]
+            served = [np.fromiter(_list_results(lease, specs), object)]
+        else:
+            served = [np.asarray(lease.output(index)) for index in indices]
         if not self._keeps_outputs:
             return MirrorResult(served, first_rows.outputs, first_rows.seconds, is_postprocessed=True)
         members = {}
