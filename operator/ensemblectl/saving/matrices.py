@@ -117,9 +117,20 @@ def _choose_entry_capacity(values: Sequence[Any], earlier: int) -> int:
     return max(_MIN_ENTRIES, 1 << int(needed).bit_length())
 
 
-def describe_entry_limits(layout: EnsembleLayout) -> Iterator[str]:
-    """Warn of each sparse matrix whose rows could have more entries than its tensors hold."""
+def _list_matrices(layout: EnsembleLayout) -> Iterator[tuple[str, Matrix]]:
     for function in layout.functions:
         for leaf in function.arguments.leaves:
-            if leaf.matrix is not None and leaf.matrix.capacity < leaf.matrix.width:
-                yield f"function '{function.name}': a row may have up to {leaf.matrix.capacity:,} nonzero features"
+            if leaf.matrix is not None:
+                yield function.name, leaf.matrix
+
+
+def has_sparse_rows(layout: EnsembleLayout) -> bool:
+    """Return whether some member gets a sparse matrix."""
+    return any(matrix.is_sparse for _, matrix in _list_matrices(layout))
+
+
+def describe_entry_limits(layout: EnsembleLayout) -> Iterator[str]:
+    """Warn of each sparse matrix whose rows could have more entries than its tensors hold."""
+    for function, matrix in _list_matrices(layout):
+        if matrix.capacity < matrix.width:
+            yield f"function '{function}': a row may have up to {matrix.capacity:,} nonzero features"

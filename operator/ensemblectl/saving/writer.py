@@ -18,7 +18,7 @@ from ensemblectl.messages import format_names
 from ensemblectl.saving.cases import StoredCases
 from ensemblectl.saving.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
 from ensemblectl.saving.manifest import build_spec, describe_file, format_manifest
-from ensemblectl.saving.matrices import describe_entry_limits
+from ensemblectl.saving.matrices import has_sparse_rows
 from ensemblectl.saving.observation import Observation
 from ensemblectl.saving.originals import write_predict_originals, write_stage_originals
 from ensemblectl.saving.pickling import pickle_objects
@@ -93,7 +93,8 @@ class FolderWriter:
         if definition.predict is not None:
             return write_predict_originals(self.folder, definition, self.observation.originals, members)
         has_only_estimators = all(model.is_bare_estimator for model in definition.models)
-        has_fixed_sizes = has_only_estimators and not any(describe_entry_limits(self.signature.layout))
+        # A vocabulary may outgrow its rows later, and no file can be added in place.
+        has_fixed_sizes = has_only_estimators and not has_sparse_rows(self.signature.layout)
         if self.signature.is_batched or definition.combine is None or has_fixed_sizes:
             return None
         return write_stage_originals(self.folder, definition, members, warnings)
