@@ -86,6 +86,11 @@ def explain_fp32_fallback(precision: Precision) -> str:
     return "OpenVINO is disabled, is slower, or cannot run this model correctly; `ensemblectl doctor` shows which"
 
 
+def _has_unsuitable_operators(target: ModelTarget) -> bool:
+    """OpenVINO has no trees, and rounds quantized values differently, which only a reduced precision allows."""
+    return has_bytes(target.path, b"TreeEnsemble", *([b"QuantizeLinear"] if target.member.precision.full else []))
+
+
 class OpenVinoEngine(Engine[ModelTarget, Model]):
     """Compiles an ONNX member in its precision, or in FP32 if the CPU has no instructions for that."""
 
@@ -97,7 +102,9 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
 
     def explain_unavailable(self, target: ModelTarget) -> str | None:
         # The loader warns about a member that does not get its reduced precision.
-        return explain_missing_openvino() if target.member.precision.full and self._suits_model(target) else None
+        if not target.member.precision.full or not self._suits_model(target) or _has_unsuitable_operators(target):
+            return None
+        return explain_missing_openvino()
 
     def _suits_model(self, target: ModelTarget) -> bool:
         member = target.member
@@ -125,8 +132,7 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
     def read_source(self, target: ModelTarget) -> Path | bytes | None:
         """Return the ONNX graph to compile, or None if it is unsuitable. A cached compilation skips this."""
         model: OnnxModel = target.model  # type: ignore[assignment]  # only that class has `runs_file`
-        # OpenVINO has no trees, and rounds quantized values differently, which only a reduced precision allows.
-        if has_bytes(target.path, b"TreeEnsemble", *([b"QuantizeLinear"] if target.member.precision.full else [])):
+        if _has_unsuitable_operators(target):
             return None
         # Given a path, OpenVINO would look for external data in another folder than the one that was verified.
         is_plain = model.exported_batch is None and not external_data_files(target.path)
