@@ -28,6 +28,8 @@ _MAX_OPCODES = 2048
 _PICKLE = re.compile(rb"\x80[\x02-\x05](?!\x8a\x0a\x6c\xfc)|ccopy_re")
 """The start of a pickle, except that of an old `torch.save`. The protocols 0 and 1 have no header."""
 _MODEL_MODULE = re.compile(rb"(sklearn|imblearn|xgboost|lightgbm|catboost)\.\w")
+_CLASS_REFERENCE = re.compile(rb"(?s)\x8c.([\w.]+)\x94?\x8c.[\w.]+\x94?\x93")
+"""The first reference to a module in protocols 4 and 5. `pickletools` would stop at the first array of joblib."""
 _SKOPS_CLASS = re.compile(rb'\s*\{\s*"__class__":\s*"(\w+)",\s*"__module__":\s*"([\w.]+)"')
 _CONTAINERS = {"EMPTY_LIST": "list", "EMPTY_DICT": "dict"}
 
@@ -53,6 +55,11 @@ def identify_saved_object(path: Path) -> SavedObject | None:
 def list_saved_libraries(path: Path) -> tuple[str, ...]:
     """Return the libraries of tabular models that the start of a pickle or of a skops file refers to."""
     return tuple(sorted({name.decode() for name in _MODEL_MODULE.findall(_read_start(path))}))
+
+
+def list_pickled_modules(path: Path) -> list[str]:
+    """Return the modules of the classes and functions that the start of a pickle refers to."""
+    return [name.decode() for name in _CLASS_REFERENCE.findall(_read_start(path))]
 
 
 def _read_start(path: Path) -> bytes:

@@ -16,6 +16,8 @@ class Libraries:
     """Whether LightGBM and XGBoost must have their estimators, which take most of the time of their import."""
     is_isolated: bool = False
     """Whether the subcommand must import all model libraries itself."""
+    named: tuple[str, ...] = ()
+    """Further modules that the subcommand's files name; see `preload_libraries`."""
 
     @property
     def hidden(self) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ class HostPool:
         self._blocks: set[object] = set()
         self._running: dict[HostedProcess, Host] = {}
         self._needs_sklearn = False
+        self._upcoming: Libraries | None = None
 
     @contextmanager
     def keep_alive(self) -> Iterator[None]:
@@ -44,6 +45,17 @@ class HostPool:
         """Announce the needs of a later subcommand, so that no earlier one makes the host unsuitable for it."""
         self._needs_sklearn |= libraries.needs_sklearn
 
+    @contextmanager
+    def import_meanwhile(self, libraries: Libraries) -> Iterator[None]:
+        """Let the host of an isolated subcommand in this block import the libraries of later ones while it runs."""
+        with self._lock:
+            is_useful = bool(self._blocks) and not any(host.libraries.modules for host in self._hosts)
+            self._upcoming = libraries if is_useful else None
+        try:
+            yield
+        finally:
+            self._upcoming = None
+
     def fork(
         self, interpreter: Interpreter, needed: Libraries, request: ForkRequest, streams: Sequence[int]
     ) -> HostedProcess:
@@ -53,10 +65,14 @@ class HostPool:
             if host is None:
                 host = Host(interpreter)
                 self._hosts.append(host)
+            if needed.is_isolated and self._upcoming is not None:
+                needed = self._upcoming
+                request = replace(request, forks_first=True)
             if self._needs_sklearn and not host.libraries.hidden:
                 needed = replace(needed, needs_sklearn=True)
             host.libraries = host.libraries.merge(needed)
-            process = host.fork(replace(request, modules=needed.modules, hidden=host.libraries.hidden), streams)
+            request = replace(request, modules=needed.modules, hidden=host.libraries.hidden, named=needed.named)
+            process = host.fork(request, streams)
             self._running[process] = host
             return process
 

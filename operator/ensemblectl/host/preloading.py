@@ -1,6 +1,6 @@
 """Derives from a request the libraries that a host imports for it.
 
-A missing library costs only time, because the subcommand then imports it itself. No name comes from a model file.
+A missing library costs only time, because the subcommand then imports it itself.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from ensemble_runtime.config.formats import format_info, has_magic, list_format_
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.saved_objects import list_saved_libraries, may_hold_estimator
+from ensemble_runtime.storage.named_libraries import list_named_libraries
 from ensemblectl.host.libraries import Libraries
 
 _Part = TypeVar("_Part")
@@ -45,7 +46,19 @@ def find_libraries(command: Command[Any, Any], request: BaseModel | None) -> Lib
         modules += _list_source_modules(source)
     for transform in transforms:
         modules += _list_transform_modules(transform)
-    return Libraries(tuple(modules), needs_sklearn=bool(transforms) or _needs_sklearn(command, sources))
+    needs_sklearn = bool(transforms) or _needs_sklearn(command, sources)
+    return Libraries(tuple(modules), needs_sklearn, named=_list_named_libraries(sources, transforms))
+
+
+def _list_named_libraries(sources: Sequence[ModelSource], transforms: Sequence[TransformSpec]) -> tuple[str, ...]:
+    files = list(sources)
+    for transform in transforms:
+        files += transform.sources.values()
+    return list_named_libraries((file, _get_path(file)) for file in files if file.uri.startswith("file://"))
+
+
+def _get_path(source: ModelSource) -> Path:
+    return Path(unquote(source.uri.removeprefix("file://")))
 
 
 def _needs_sklearn(command: Command[Any, Any], sources: Sequence[ModelSource]) -> bool:
@@ -91,7 +104,7 @@ def _guess_format(path: Path) -> str:
 def _list_source_modules(source: ModelSource) -> tuple[str, ...]:
     modules = list_format_modules(source.format, is_pickled=source.allow_pickle)
     if source.format == ModelFormat.SKLEARN and source.uri.startswith("file://"):
-        modules += list_saved_libraries(Path(unquote(source.uri.removeprefix("file://"))))
+        modules += list_saved_libraries(_get_path(source))
     return modules
 
 

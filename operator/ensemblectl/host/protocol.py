@@ -29,3 +29,7 @@ class ForkRequest:
     modules: Sequence[str] = ()
     hidden: Sequence[str] = ()
     """See `preload`."""
+    named: Sequence[str] = ()
+    """See `Libraries.named`."""
+    forks_first: bool = False
+    """Whether the modules are for later subcommands, so that the host imports them while this one runs."""

@@ -12,11 +12,13 @@ import sys
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from multiprocessing.connection import Connection, wait
 from typing import NoReturn
 
 from ensemble_runtime.util.optional_dependencies import preload, reduce_garbage_collection
 from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.shared_imports import preload_libraries, reseed_libraries
 from ensemble_runtime.util.thread_defaults import set_thread_defaults
 from ensemble_runtime.util.trust import trust_private_authorities
 from ensemblectl.host.protocol import DESCRIPTOR_COUNT, GROUP_SIGNALS, ForkRequest
@@ -53,15 +55,18 @@ class ForkServer:
                 self._start_process(Connection(descriptors[0]), descriptors[1:])
 
     def _start_process(self, channel: Connection, streams: Sequence[int]) -> None:
+        request = None
         with suppress(EOFError):  # the client was interrupted
             request = ForkRequest(**json.loads(channel.recv_bytes()))
-            _import_modules(request)
+            _import_modules(replace(request, modules=(), named=()) if request.forks_first else request)
             pid = os.fork()
             self._channels[pid] = channel
             if pid == 0:
                 self._run_child(request, streams)
         for stream in streams:
             os.close(stream)
+        if request is not None and request.forks_first:
+            _import_modules(request)
 
     def _reap_processes(self) -> None:
         for pid in list(self._channels):
@@ -99,6 +104,7 @@ class ForkServer:
             os.dup2(stream, number)
             os.close(stream)
         os.environ.update(request.variables)
+        reseed_libraries()
         if request.is_server:
             os.setpgid(0, 0)
         die_with_parent(self._pid, signal.SIGTERM if request.is_server else signal.SIGKILL)
@@ -118,6 +124,7 @@ def _import_modules(request: ForkRequest) -> None:
     for module in ("ensemble_runtime.__main__", *request.modules):
         with suppress(Exception):  # the subcommand repeats the import if it needs the module, and reports the error
             preload([module], request.hidden)
+    preload_libraries(request.named)
     _flush_streams()  # a child would write the buffered text among its results
     gc.freeze()  # the collector would otherwise write into pages that all children share
 

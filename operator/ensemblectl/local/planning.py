@@ -6,7 +6,7 @@ import math
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import combinations, product
@@ -188,12 +188,19 @@ def prepare_planning(
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
         is_optional = has_few_rows and is_batched(spec.transforms)
-        transforms = _profile_transforms(ensemble, stated, data, refresh=refresh, is_optional=is_optional)
+        with _import_member_libraries(spec, devices):
+            transforms = _profile_transforms(ensemble, stated, data, refresh=refresh, is_optional=is_optional)
         profile_on = partial(_add_transforms, profile_on, transforms)
     is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
     if spec.objective.goal is Goal.LATENCY and is_open:
         return _choose_core_sets(devices, profile_on)
     return profile_on(devices)
+
+
+def _import_member_libraries(spec: EnsembleSpec, devices: Sequence[Device]) -> AbstractContextManager[None]:
+    """Overlap these imports with the transforms' profile, which counts only its own CPU time."""
+    has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
+    return HOSTS.import_meanwhile(find_libraries(SERVE, spec)) if has_only_cpus else nullcontext()
 
 
 def _profile_transforms(

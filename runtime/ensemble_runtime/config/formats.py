@@ -155,6 +155,8 @@ def format_info(name: str) -> FormatInfo:
     return _BUILT_IN.get(name) or _plugin_info(name)
 
 
+SAVED_CLASS = "Member"
+"""The `className` of a Python member in which `save` has stored code for a CPU."""
 SAVED_TORCH_CLASS = "SavedTorchMember"
 """The `className` of a Python member in which `save` has stored torch code that runs on any device."""
 _SAVED_TORCH = replace(

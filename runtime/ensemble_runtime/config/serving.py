@@ -165,8 +165,9 @@ class Serving(Schema):
     hosting: Hosting = Field(
         Hosting.PER_CELL,
         description=(
-            "Which cells share a worker process. Auto, or its synonym PerCell: only those of a GPU, or of any device "
-            "in a cascade. PerDevice: those of a device. Isolated: none."
+            "Which cells share a worker process. Auto, or its synonym PerCell: those of a GPU, those of any device "
+            "in a cascade, and without a quorum a CPU set's scikit-learn members, and its Python members from `save`. "
+            "PerDevice: those of a device. Isolated: none."
         ),
         json_schema_extra={"enum": [*(choice.value for choice in Hosting), "Auto"]},
     )

@@ -12,11 +12,12 @@ from ensemble_runtime.config import (
     DeviceKind,
     Hosting,
     Member,
+    ModelFormat,
     Precision,
     RuntimeConfig,
     TensorSpec,
 )
-from ensemble_runtime.config.formats import source_info
+from ensemble_runtime.config.formats import SAVED_CLASS, SAVED_TORCH_CLASS, source_info
 from ensemble_runtime.config.fusion import computed_cells, partial_sum_leaders
 from ensemble_runtime.config.sharding import expand_config, shard_summed_members
 from ensemble_runtime.config.stacking import is_stacked
@@ -173,6 +174,31 @@ def is_single_process(config: RuntimeConfig, device: Device) -> bool:
     together = staged or _overlaps_batches(config, device)
     shared = hosting is Hosting.PER_DEVICE or (hosting is Hosting.PER_CELL and together)
     return device.exclusive or shared
+
+
+def find_shared_processes(config: RuntimeConfig) -> dict[int, tuple[str, str]]:
+    """Return a key for each CPU cell of a scikit-learn member or a Python member of `save`. Equal keys share a process.
+
+    Such members are often many and tiny. A member keeps its own process if responses can do without it, so that its
+    crash does not delay them. The two formats stay apart, because saved code restores global settings of libraries.
+    """
+    if config.serving.hosting is not Hosting.PER_CELL or config.serving.quorum is not None:
+        return {}
+    cpus = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
+    formats = {member.name: member.model.format for member in config.members if _can_share_cpu_process(member)}
+    keys = {}
+    for index, cell in enumerate(config.cells):
+        if cell.device in cpus and cell.member in formats:
+            keys[index] = cell.device, formats[cell.member]
+    return keys
+
+
+def _can_share_cpu_process(member: Member) -> bool:
+    source = member.model
+    is_saved = source.class_name in (SAVED_CLASS, SAVED_TORCH_CLASS) and source.trained_with is not None
+    # The user's modules may change such settings too.
+    is_plain_estimator = source.format == ModelFormat.SKLEARN and not source.modules
+    return (is_saved or is_plain_estimator) and not member.shadow
 
 
 def _overlaps_batches(config: RuntimeConfig, device: Device) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -38,6 +39,9 @@ def limit_threads(count: int) -> None:
 
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(count)
+    if "numba" in sys.modules:
+        with suppress(RuntimeError):  # its threads have been started
+            sys.modules["numba"].config.reload_config()
     if "cv2" in sys.modules:
         sys.modules["cv2"].setNumThreads(count)
 

@@ -44,6 +44,8 @@ class Header(BaseModel):
     """The lines of the user's code by file and number, for tracebacks. A notebook's cells exist in no file."""
     settings: dict[str, Settings] = {}
     """The changed global settings of libraries, by module."""
+    modules: tuple[str, ...] = ()
+    """The installed modules that the objects refer to, which a fork server imports beforehand."""
 
 
 class MemberStandIn:

@@ -28,6 +28,7 @@ from ensemble_runtime.config.sizes import (
     PREPROCESS_CACHE_BYTES,
     batches_in_flight,
     count_short_queue_rows,
+    find_shared_processes,
     is_single_process,
     queue_rows,
     row_stride,
@@ -126,7 +127,11 @@ class Geometry:
         together |= {device.name for device in config.devices if is_single_process(config, device)}
         cell_groups = computed_cells(config)
         workers = {cell: place for place, cells in enumerate(cell_groups) for cell in cells}
-        hosts = [cell.device if cell.device in together else workers[i] for i, cell in enumerate(config.cells)]
+        shared = find_shared_processes(config)
+        hosts: list[object] = []
+        for index, cell in enumerate(config.cells):
+            worker = workers[index]
+            hosts.append(cell.device if cell.device in together else shared.get(worker, worker))
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
         processes = _group_indices([numbers[host] for host in hosts], len(numbers))
         places = {member.name: place for place, member in enumerate(config.members)}

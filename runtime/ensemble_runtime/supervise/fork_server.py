@@ -18,6 +18,7 @@ from functools import partial
 
 from ensemble_runtime.supervise.processes import SPARE_FORK_SERVER, run_child
 from ensemble_runtime.util.optional_dependencies import preload
+from ensemble_runtime.util.shared_imports import preload_libraries, reseed_libraries
 
 READY = b"ready"
 """The message that the fork server sends once it can fork."""
@@ -29,6 +30,7 @@ def run_fork_server(
     parent: int,
     run_worker: Callable[[str], int],
     hidden: tuple[str, ...] = (),
+    libraries: tuple[str, ...] = (),
 ) -> int:
     """Import the modules, then fork a worker for each role received on the channel.
 
@@ -39,8 +41,10 @@ def run_fork_server(
         parent: The supervisor's pid.
         run_worker: Runs the worker of a role in the forked child, and returns its exit code.
         hidden: See `preload`.
+        libraries: Further modules that the models' files name; see `preload_libraries`.
     """
     preload(modules, hidden)
+    preload_libraries(libraries)
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
     return _serve_requests(channel, parent, run_worker)
@@ -68,6 +72,7 @@ def _fork_twice(channel: socket.socket, role: str, parent: int, main: Callable[[
             pid = os.fork()
             if pid == 0:
                 channel.close()
+                reseed_libraries()
                 run_child(parent, main)
             channel.send(f"{role} {pid}".encode())
         finally:

@@ -13,17 +13,17 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
-from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConfig
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
-from ensemble_runtime.config.transforms.spec import list_transform_files
+from ensemble_runtime.config.transforms.spec import format_file_key, list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.devices.threads import limit_threads
@@ -34,6 +34,7 @@ from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_table import format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
+from ensemble_runtime.storage.named_libraries import list_named_libraries
 from ensemble_runtime.supervise import fork_server, recovery
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.preparation import fetch_background, fetch_samples
@@ -373,14 +374,30 @@ class Supervisor:
             return run_combination(self.arena, self.doorbells.only(()), self.models)
         if channel is None:
             return self._run_worker(role)
+        return self._run_fork_server(parent, channel)
+
+    def _run_fork_server(self, parent: int, channel: socket.socket) -> int:
         config = self.arena.config
         cpu_devices = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
         names = {cell.member for cell in config.cells if cell.device in cpu_devices}
-        modules = preload_modules(member for member in config.members if member.name in names)
+        members = [member for member in config.members if member.name in names]
+        modules = preload_modules(members)
         modules += tuple(module for spec in config.transforms or () for module in spec.parse_options().preload)
         runs_only_members = not config.transforms and config.combination.model is None
         hidden = list_needless_modules(config.members) if runs_only_members else ()
-        return fork_server.run_fork_server(channel, modules, parent, self._run_worker, hidden)
+        libraries = list_named_libraries(self._list_files(members))
+        return fork_server.run_fork_server(channel, modules, parent, self._run_worker, hidden, libraries)
+
+    def _list_files(self, members: Sequence[Member]) -> Iterator[tuple[ModelSource, Path]]:
+        """Yield the files of these members and of the transforms."""
+        for member in members:
+            model = self.models[member.name]
+            yield member.model, model.path
+            if member.prepare is not None and model.prepare is not None:
+                yield member.prepare, model.prepare.path
+        for index, transform in enumerate(self.arena.config.transforms or ()):
+            for role, source in transform.sources.items():
+                yield source, self.models[format_file_key(index, role)].path
 
     def _run_worker(self, role: str) -> int:
         for model in self.models.values():

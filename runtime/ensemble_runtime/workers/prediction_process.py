@@ -8,13 +8,14 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.real_rows import REAL_ROWS
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
+from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.fusion import summed_groups
@@ -81,7 +82,8 @@ def create_instance(
     uploads = beside.uploads if isinstance(beside, GpuInstance) else None
     instance = _load_instance(arena, cells, device, models, doorbells, uploads)
     cpu = CpuComparison(arena.config)
-    checks = {cell: CellCheck(arena, cell, models, cpu) for cell in cells if arena.geometry.computed[cell]}
+    read = lru_cache(read_samples)
+    checks = {cell: CellCheck(arena, cell, models, cpu, read=read) for cell in cells if arena.geometry.computed[cell]}
     mismatches = _find_mismatches(arena, instance, checks)
     remedies = CheckRemedies(arena, device)
     while mismatches:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import classify_error, summarize_error
-from ensemble_runtime.compare.samples import read_samples
+from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.verification import SAMPLES_KEY, VerificationState
@@ -64,6 +64,7 @@ class CellCheck:
         files: Mapping[str, FetchedModel],
         cpu: CpuComparison | None = None,
         clock: Callable[[], float] = time.monotonic,
+        read: Callable[..., Samples] = read_samples,
     ) -> None:
         """Read the samples file, and compute on a CPU what it lacks for a GPU.
 
@@ -73,6 +74,7 @@ class CellCheck:
             files: The fetched files of that version.
             cpu: Computes what the samples file lacks. None for a model that has been compared already.
             clock: Measures the time budget.
+            read: Reads the samples file. The cells of one process share a function that does so only once.
         """
         config = arena.config
         self._config = config
@@ -88,7 +90,7 @@ class CellCheck:
         self.mismatch: str | None = None
         """The result of the last run: a message that names the member and the device, or None if all match."""
 
-        stored = self._read_stored_rows()
+        stored = self._read_stored_rows(read)
         for position, each in enumerate(arena.geometry.computed[cell]):
             member = config.members[arena.geometry.member_of[each]]
             expectation = None
@@ -160,14 +162,14 @@ class CellCheck:
     def _is_on_gpu(self, member: Member) -> bool:
         return self._device.kind is DeviceKind.GPU and not format_info(member.model.format).is_tabular
 
-    def _read_stored_rows(self) -> StoredRows | UnverifiableError:
+    def _read_stored_rows(self, read: Callable[..., Samples]) -> StoredRows | UnverifiableError:
         """Return the rows of the samples file, or the reason why there are none."""
         if self._config.verification is None:
             return UnverifiableError("there is no samples file")
         if self._device.kind is DeviceKind.SIMULATED:
             return UnverifiableError("a simulated device runs no model")
         try:
-            samples = read_samples(verified_path(self._files[SAMPLES_KEY]), max_requests=0)
+            samples = read(verified_path(self._files[SAMPLES_KEY]), max_requests=0)
         except EnsembleError as error:
             # The supervisor has read it. A worker must be able to restart after `verify --write` has replaced it.
             return UnverifiableError(f"the samples file has changed since the start: {error}")

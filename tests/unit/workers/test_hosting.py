@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from ensemble_runtime.config import Cascade, Combination, RuntimeConfig, SameAnswer
+from ensemble_runtime.config import Cascade, Combination, ModelSource, RuntimeConfig, SameAnswer
+from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.shm.arena import Geometry
 
 SCRIPT, EXPORT, ONNX = "TorchScript", "TorchExport", "ONNX"
@@ -74,3 +75,36 @@ def test_cascade_members_share_a_process_on_cpu(kind: str, processes: int) -> No
     config = geometry_config({}, {"precision": "FP32Strict"}, kind)
     staged = Combination(cascade=Cascade(same_answer=SameAnswer.ALWAYS))
     assert len(Geometry.of(config.model_copy(update={"combination": staged})).processes) == processes
+
+
+WRITTEN = {"format": "Python", "class_name": "Member", "allow_code": True}
+SAVED = {**WRITTEN, "trained_with": ("python==3.11",)}
+ESTIMATOR = {"format": "SKLearn"}
+
+
+def configure_cpu(first: dict[str, Any], second: dict[str, Any], **options: Any) -> RuntimeConfig:
+    config = geometry_config(**{"a": {}, "b": {}, "kind": "CPU", **options})
+    members = []
+    for member, source in zip(config.members, (first, second), strict=True):
+        members.append(member.model_copy(update={"model": ModelSource(uri="file:///m", **source)}))
+    return config.model_copy(update={"members": tuple(members)})
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "processes"),
+    [(SAVED, SAVED, 1), (ESTIMATOR, ESTIMATOR, 1), (SAVED, ESTIMATOR, 2), (SAVED, WRITTEN, 2), (WRITTEN, WRITTEN, 2)],
+)
+def test_saved_members_and_estimators_share_a_cpu_process(first, second, processes: int) -> None:
+    assert len(Geometry.of(configure_cpu(first, second)).processes) == processes
+
+
+def test_saved_members_stay_apart_if_one_may_fail_alone() -> None:
+    config = configure_cpu(SAVED, SAVED)
+    serving = config.serving.model_copy(update={"quorum": Quorum(min_members=1, deadline_ms=10)})
+
+    for apart in (
+        config.model_copy(update={"serving": serving}),
+        configure_cpu(SAVED, SAVED, b={"shadow": True}),
+        configure_cpu(SAVED, SAVED, hosting="Isolated"),
+    ):
+        assert len(Geometry.of(apart).processes) == 2

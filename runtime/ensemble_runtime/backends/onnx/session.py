@@ -6,11 +6,7 @@ some releases segfault on it, e.g. for vision transformers. Such models are ther
 
 from __future__ import annotations
 
-import faulthandler
 import logging
-import os
-import resource
-import signal
 import sys
 from collections.abc import Callable
 from importlib.util import find_spec
@@ -23,7 +19,7 @@ from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.external_data import has_marker
 from ensemble_runtime.util.installation import suggest_extras
-from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
+from ensemble_runtime.util.process import crash_hint, describe_exit, run_in_child
 
 logger = logging.getLogger(__name__)
 
@@ -35,8 +31,6 @@ _FULL_OPTIMIZATION = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
 _REDUCED_OPTIMIZATION = getattr(
     onnxruntime.GraphOptimizationLevel, "ORT_ENABLE_LAYOUT", onnxruntime.GraphOptimizationLevel.ORT_ENABLE_EXTENDED
 )
-_TRIAL_TIMEOUT_SECONDS = 300
-"""The child deadlocks if it needs a lock that another thread held at the fork."""
 
 _FP16_MARKER = b"\x10\x0a"
 """The serialized `data_type: FLOAT16` of a tensor. A file without these bytes has no FP16 weights."""
@@ -109,27 +103,6 @@ def _choose_optimization_level(options: Any, attempt: Callable[[], object]) -> N
         )
     if first != 0 and code == 0:
         logger.warning("a model with FP16 weights loads only with fewer optimizations; on CPU, FP32 is faster")
-
-
-def run_in_child(attempt: Callable[[], object]) -> int:
-    """Run a function in a forked child and return its exit code: 0 on success, negative if killed by a signal."""
-    parent = os.getpid()
-    pid = os.fork()
-    if pid == 0:
-        code = 1
-        try:
-            die_with_parent(parent)
-            faulthandler.disable()  # a crash is an expected result
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            signal.alarm(_TRIAL_TIMEOUT_SECONDS)
-            devnull = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(devnull, 1)
-            os.dup2(devnull, 2)
-            attempt()
-            code = 0
-        finally:
-            os._exit(code)
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
 def has_fp16_weights(model: bytes | str) -> bool:

@@ -42,7 +42,7 @@ from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.util.optional_dependencies import import_library
-from ensemble_runtime.util.process import describe_exit
+from ensemble_runtime.util.process import describe_exit, run_in_child
 from ensemble_runtime.versions.installed import collect_version_warnings
 from ensemble_runtime.versions.pins import make_pins
 
@@ -285,8 +285,6 @@ def _try_in_child(library: str, attempt: Callable[[], None]) -> None:
     Raises:
         ModelInvalidError: The function raised, or the child died.
     """
-    from ensemble_runtime.backends.onnx.session import run_in_child
-
     template = f"not a valid {library} model, or a truncated or corrupt one ({{}}); save or copy the file again"
     with mmap.mmap(-1, _MAX_MESSAGE_BYTES) as shared:
 
