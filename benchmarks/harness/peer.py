@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,7 +34,22 @@ def install_mosec() -> Iterator[dict[str, str]]:
         pinned = re.findall(r"^(?:defspec|mosec|msgspec|offapi)==[\w.]+", LOCK.read_text(), re.MULTILINE)
         install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
         subprocess.run([*install, "--target", folder, *pinned], check=True)
-        yield {"PYTHONPATH": folder, "PYTHONUSERBASE": folder}  # mosec searches for its executable in the latter
+        # mosec searches for its executable in the user base.
+        yield {"PYTHONPATH": _prepend_path(folder), "PYTHONUSERBASE": folder}
+
+
+@contextlib.contextmanager
+def install_for_all_sides(requirement: str) -> Iterator[None]:
+    """Install a package in a temporary folder, for this process and for all that it starts."""
+    with tempfile.TemporaryDirectory() as folder:
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
+        subprocess.run([*install, "--target", folder, requirement], check=True)
+        with patch.dict(os.environ, PYTHONPATH=_prepend_path(folder)), patch.object(sys, "path", [*sys.path, folder]):
+            yield
+
+
+def _prepend_path(folder: str) -> str:
+    return os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH"))))
 
 
 @contextlib.contextmanager

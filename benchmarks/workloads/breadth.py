@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import mean, median
-from typing import Any
+from typing import Any, NamedTuple
 
 import joblib
 import numpy as np
@@ -32,7 +32,8 @@ from threadpoolctl import threadpool_limits
 import ensemblectl
 from benchmarks.harness.common import Effort, Report, cores, main, progress, ratio, verdict
 from benchmarks.harness.load import FailedRequestsError, Load, Target, wrk
-from benchmarks.harness.peer import ONE_THREAD, install_mosec
+from benchmarks.harness.memory import measure_pss
+from benchmarks.harness.peer import ONE_THREAD, install_for_all_sides, install_mosec
 from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import (
     Server,
@@ -42,6 +43,7 @@ from benchmarks.harness.servers import (
     start_up,
     wait_until_tuned,
 )
+from benchmarks.workloads.breadth_detectors import PYOD
 from benchmarks.workloads.breadth_functions import FUNCTION_WORKLOADS, FunctionWorkload
 from benchmarks.workloads.breadth_models import (
     RECORDS,
@@ -52,6 +54,7 @@ from benchmarks.workloads.breadth_models import (
     Record,
     Workload,
 )
+from benchmarks.workloads.breadth_onnx import ConvertedPipelines
 
 WARM_SECONDS = 2
 TRIAL_SECONDS = 1.5
@@ -60,6 +63,7 @@ SAMPLE_ROWS = 200
 CHECKED_RECORDS = 16
 TOLERANCE = 1e-4
 TIMEOUT_SECONDS = 300
+CONVERTED = "converted.pickle"
 FIRST_START, RESTART = "first start", "restart"
 HEADER = (
     "ensemble",
@@ -70,7 +74,12 @@ HEADER = (
     "ratio",
     "p99, ms",
     "mosec's",
+    "tuned, requests/s",
+    "one client, ms",
+    "mosec's",
     "first response, s",
+    "mosec's",
+    "PSS, MiB",
     "mosec's",
     "mosec's processes x batch size",
 )
@@ -97,7 +106,7 @@ class Case:
     name: str
     manifest: Path
     pickled: Path
-    """Its `LibraryEnsemble` or `FunctionEnsemble`."""
+    """The `LibraryEnsemble`, `FunctionEnsemble` or `ConvertedPipelines` that mosec serves."""
     requests: Target
     """Without a URL."""
     connections: int
@@ -112,6 +121,17 @@ class Running:
     requests: Target
     connections: int
     first_response_seconds: float
+    server: Server
+
+
+class Tuned(NamedTuple):
+    """The measurements after our server has tuned itself."""
+
+    per_second: float = math.nan
+    latency_ms: float = math.nan
+    peer_latency_ms: float = math.nan
+    pss_mib: float = math.nan
+    peer_pss_mib: float = math.nan
 
 
 @dataclass
@@ -122,6 +142,7 @@ class Starts:
     peer_rates: list[float] = field(default_factory=list)
     peer_p99_ms: list[float] = field(default_factory=list)
     first_response_seconds: list[float] = field(default_factory=list)
+    tuned: list[Tuned] = field(default_factory=list)
 
     @property
     def rates(self) -> list[float]:
@@ -177,6 +198,8 @@ def write_table_case(workload: Workload, folder: Path) -> None:
             run_init(members, folder / "sample.csv", served)
 
     records = json.loads(dataset.table[TRAINING_ROWS:].to_json(orient="records"))
+    if workload.has_onnx_peer:
+        (folder / CONVERTED).write_bytes(pickle.dumps(ConvertedPipelines(members, table)))
     write_peer_files(LibraryEnsemble(members, table), records, folder)
 
 
@@ -216,7 +239,8 @@ def provide_case(workload: Workload | FunctionWorkload, models: Path) -> Case:
         expected = library.predict(records)
     requests = Target("", {"Content-Type": "application/json"}, bodies[0], bodies[1:])
     manifest = folder / workload.name / "ensemble.yaml"
-    return Case(workload.name, manifest, pickled, requests, workload.connections, expected)
+    for_peer = folder / CONVERTED if (folder / CONVERTED).exists() else pickled
+    return Case(workload.name, manifest, for_peer, requests, workload.connections, expected)
 
 
 def is_same_result(result: Any, expected: Any) -> bool:
@@ -248,7 +272,7 @@ def await_checked_responses(case: Case, server: Server, url: str) -> Running:
     server.first_answer(requests, TIMEOUT_SECONDS)
     seconds = time.perf_counter() - started
     require_library_results(case, requests)
-    return Running(requests, case.connections, seconds)
+    return Running(requests, case.connections, seconds, server)
 
 
 @contextmanager
@@ -270,7 +294,7 @@ def measure_peer(mosec: Running, seconds: float, warm_seconds: float = WARM_SECO
 
 
 def start_best_peer(case: Case, installation: Mapping[str, str], servers: ExitStack) -> tuple[Peer, Running]:
-    """Start each configuration of mosec, and return the fastest. The others stay idle."""
+    """Start each configuration of mosec, and keep the fastest."""
     running = {}
     rates = {}
     for peer in list_peers(case.connections):
@@ -278,10 +302,20 @@ def start_best_peer(case: Case, installation: Mapping[str, str], servers: ExitSt
         rates[peer] = measure_peer(running[peer], TRIAL_SECONDS, TRIAL_WARM_SECONDS).per_second
         progress(f"{case.name}: mosec with {peer.processes} x {peer.batch} serves {rates[peer]:.0f} requests/s")
     best = max(rates, key=rates.__getitem__)
+    for peer in running.keys() - {best}:
+        running[peer].server.close()
     return best, running[best]
 
 
-def measure_start(case: Case, seconds: float, starts: Starts) -> None:
+def measure_tuned(ours: Running, mosec: Running, seconds: float) -> Tuned:
+    """Measure the memory of both servers at the same time, because they share the pages of the libraries' files."""
+    per_second = wrk(ours.requests, ours.connections, seconds, TRIAL_WARM_SECONDS).per_second
+    latencies = [wrk(side.requests, 1, TRIAL_SECONDS, TRIAL_WARM_SECONDS).p50_ms for side in (ours, mosec)]
+    memory = [measure_pss(side.server.pid) / 2**20 for side in (ours, mosec)]
+    return Tuned(per_second, *latencies, *memory)
+
+
+def measure_start(case: Case, mosec: Running, seconds: float, starts: Starts) -> None:
     """Run plain `up`, put it under load at once, and stop it when it has tuned itself."""
     port = free_port()
     model = f"http://127.0.0.1:{port}/v1/models/{case.name}"
@@ -294,9 +328,11 @@ def measure_start(case: Case, seconds: float, starts: Starts) -> None:
             # The worst ratio must show this, and the other ensembles are still of interest.
             progress(f"{case.name}: counted as 0 requests/s: {error}")
             starts.loads.append(Load(0, math.nan, math.nan))
+            starts.tuned.append(Tuned())
             return
         wait_until_tuned(f"http://127.0.0.1:{port}")
         require_library_results(case, ours.requests)  # other engines may serve by now
+        starts.tuned.append(measure_tuned(ours, mosec, seconds))
 
 
 def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Starts]:
@@ -306,7 +342,7 @@ def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Star
     for _ in range(effort.rounds):
         with fresh_profiles():
             for starts in measured.values():
-                measure_start(case, effort.seconds, starts)
+                measure_start(case, mosec, effort.seconds, starts)
                 after = measure_peer(mosec, effort.seconds)
                 starts.peer_rates.append(mean([before.per_second, after.per_second]))
                 starts.peer_p99_ms.append(mean([before.p99_ms, after.p99_ms]))
@@ -327,6 +363,7 @@ def compare_with_mosec(
     comparisons = []
     for start, starts in measured.items():
         rate_ratio = ratio(starts.rates, starts.peer_rates)
+        tuned = Tuned(*np.median(starts.tuned, axis=0))
         row = [
             workload.name,
             workload.command,
@@ -336,8 +373,13 @@ def compare_with_mosec(
             f"{rate_ratio:.2f} ({verdict(rate_ratio, workload.min_ratio)})",
             f"{median(load.p99_ms for load in starts.loads):.0f}",
             f"{median(starts.peer_p99_ms):.0f}",
+            f"{tuned.per_second:,.0f}",
+            f"{tuned.latency_ms:.1f}",
+            f"{tuned.peer_latency_ms:.1f}",
             f"{median(starts.first_response_seconds):.1f}",
             f"{mosec.first_response_seconds:.1f}",
+            f"{tuned.pss_mib:,.0f}",
+            f"{tuned.peer_pss_mib:,.0f}",
             f"{peer.processes} x {peer.batch}",
         ]
         progress(" | ".join(row))
@@ -372,6 +414,8 @@ def describe_method(workloads: Sequence[Workload | FunctionWorkload], effort: Ef
         "A run with a failed request counts as 0 requests/s. mosec gets the same warm-up. It has one thread in each "
         "process and `n_jobs=1`, batches requests within 2 ms, and runs the fastest of three configurations. "
         f"Its figures are the means of a run before and a run after each start. Rounds: {effort.rounds}, with medians. "
+        "After tuning, our rate is measured again, and then each side's median latency for one client, and the PSS of "
+        "all its processes, including `up` itself. "
         f"The `record-` and `predict-` ensembles have records of their own, {FunctionWorkload.connections} "
         f"connections, and at least {FunctionWorkload.min_seconds:g} s. For the former, mosec loops over the same "
         "functions, and calls each model once for a batch. For the latter, it calls the same function for each record."
@@ -392,7 +436,7 @@ def measure_breadth(effort: Effort) -> Report:
     """Measure the selected ensembles."""
     workloads = select_workloads()
     comparisons = []
-    with install_mosec() as installation, tempfile.TemporaryDirectory() as scratch:
+    with install_for_all_sides(PYOD), install_mosec() as installation, tempfile.TemporaryDirectory() as scratch:
         models = Path(os.environ.get("MODELS") or scratch).resolve()
         for workload in workloads:
             comparisons += compare_with_mosec(workload, models, installation, effort)
@@ -405,8 +449,9 @@ def build_cases() -> None:
     """Write the selected ensembles and their requests, for profiling by hand."""
     if not os.environ.get("MODELS"):
         sys.exit("BUILD needs the variable MODELS, the folder to write into")
-    for workload in select_workloads():
-        print(provide_case(workload, Path(os.environ["MODELS"]).resolve()).manifest)
+    with install_for_all_sides(PYOD):
+        for workload in select_workloads():
+            print(provide_case(workload, Path(os.environ["MODELS"]).resolve()).manifest)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -17,6 +18,7 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
 from sklearn.naive_bayes import MultinomialNB
 
+from benchmarks.workloads.breadth_detectors import fit_detectors
 from benchmarks.workloads.breadth_models import (
     RECORDS,
     TEXT,
@@ -222,6 +224,26 @@ def train_window_networks() -> Trained:
     return _split_records(breadth_windows.train_forecasters(records[:TRAINING_ROWS], futures[:TRAINING_ROWS]), records)
 
 
+def generate_measurements() -> list[Record]:
+    """Return records of ten numbers."""
+    values = np.random.default_rng(0).normal(size=(TRAINING_ROWS + RECORDS, 10)).round(4)
+    return list(pd.DataFrame(values).add_prefix("sensor").to_dict("records"))
+
+
+def train_detectors(count: int) -> Trained:
+    """Fit so many detectors."""
+    records = generate_measurements()
+    return _split_records(fit_detectors(records[:TRAINING_ROWS], count), records)
+
+
+def create_eager_networks() -> Trained:
+    """Create three networks that `save` stores as Python members."""
+    from benchmarks.workloads.breadth_eager import EagerNetworks  # it imports torch
+
+    records = generate_measurements()
+    return _split_records(EagerNetworks(len(records[0])), records)
+
+
 FUNCTION_WORKLOADS = (
     FunctionWorkload(
         "record-frame",
@@ -243,4 +265,7 @@ FUNCTION_WORKLOADS = (
     ),
     FunctionWorkload("predict-blend", "a method that blends three boosters", train_blend_class, min_ratio=1.5),
     FunctionWorkload("predict-whole", "that method, saved without members", train_whole_function, min_ratio=0.9),
+    FunctionWorkload("record-pyod-4", "four PyOD detectors", partial(train_detectors, 4), min_ratio=0.9),
+    FunctionWorkload("record-pyod-20", "twenty PyOD detectors", partial(train_detectors, 20), min_ratio=0.9),
+    FunctionWorkload("record-eager", "three tiny torch modules that run eagerly", create_eager_networks, min_ratio=0.8),
 )

@@ -56,6 +56,8 @@ class Workload:
     min_ratio: float = 0.9
     connections: int = 64
     min_seconds: float = 0
+    has_onnx_peer: bool = False
+    """Whether mosec serves the members after a conversion with skl2onnx."""
 
 
 class LibraryEnsemble:
@@ -266,6 +268,16 @@ WORKLOADS = (
         "save",
         generate_amounts,
         pipelines_of(ridge=linear_model.Ridge(), elastic=linear_model.ElasticNet()),
+    ),
+    Workload(
+        "skl2onnx",
+        "logistic regression, an MLP and a forest, which mosec serves in ONNX Runtime after skl2onnx",
+        "save",
+        generate_classes,
+        pipelines_of(
+            linear=linear_model.LogisticRegression(), mlp=MLPClassifier(), forest=ensemble.RandomForestClassifier()
+        ),
+        has_onnx_peer=True,
     ),
     Workload("boosters", "LightGBM, XGBoost and CatBoost", "save", generate_categories, train_boosters),
     Workload("text", "logistic regression and naive Bayes on TF-IDF", "init", generate_texts, train_text_pipelines),

@@ -10,9 +10,6 @@ from typing import Any
 
 import orjson
 from mosec import Server, Worker  # type: ignore[import-not-found]  # installed only while a benchmark runs
-from sklearn.base import BaseEstimator
-
-from benchmarks.workloads.breadth_models import LibraryEnsemble
 
 BATCH_WAIT_MS = 2
 Document = dict[str, Any]
@@ -22,7 +19,7 @@ class _JobLimiter(pickle.Pickler):
     """Sets `n_jobs=1` wherever pickling finds it. `set_params` would miss the fitted clones in a meta-estimator."""
 
     def persistent_id(self, obj: Any) -> None:
-        if isinstance(obj, BaseEstimator) and hasattr(obj, "n_jobs"):
+        if hasattr(type(obj), "get_params") and hasattr(obj, "n_jobs"):
             obj.n_jobs = 1
 
 
@@ -31,7 +28,7 @@ class Mean(Worker):  # type: ignore[misc]
 
     def __init__(self) -> None:
         super().__init__()
-        self._ensemble: LibraryEnsemble = pickle.loads(Path(os.environ["ENSEMBLE"]).read_bytes())
+        self._ensemble = pickle.loads(Path(os.environ["ENSEMBLE"]).read_bytes())
         _JobLimiter(io.BytesIO()).dump(self._ensemble)
 
     def deserialize(self, data: bytes) -> Any:

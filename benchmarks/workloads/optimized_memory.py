@@ -19,10 +19,10 @@ from pathlib import Path
 from statistics import median
 
 import numpy as np
-import psutil
 
 from benchmarks.harness.common import Effort, Report, main, progress, ratio, verdict
 from benchmarks.harness.load import wrk
+from benchmarks.harness.memory import measure_pss
 from benchmarks.harness.servers import Server, free_port, wait_until_tuned
 from benchmarks.workloads.commands import BASE, install_commit
 from benchmarks.workloads.real_workloads import Workload, prepare_images, run_cli
@@ -57,12 +57,6 @@ def optimize_members(workload: Workload) -> Path:
     environment = os.environ | {"XDG_CACHE_HOME": str(MODELS / "cache-ours")}
     run_cli("optimize", str(draft), *options, folder=MODELS, environment=environment)
     return draft.rename(manifest)
-
-
-def measure_pss(pid: int) -> int:
-    """Return the bytes of a process and its descendants, with shared pages counted once."""
-    root = psutil.Process(pid)
-    return sum(process.memory_full_info().pss for process in (root, *root.children(recursive=True)))
 
 
 def serve(manifest: Path, workload: Workload, environment: dict[str, str], seconds: float, *options: str) -> Run:
