@@ -92,6 +92,12 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.namedResults": 8,
     "transforms.options.inputs.jsonOnlyKeys": 8,
     "transforms.options.outputs.jsonOnlyKeys": 8,
+    "members.engines.pin=*pipeline*": 8,
+    "members.engines.disable=*pipeline*": 8,
+    "members.model.format=SKLearn with members.outputs=*: 'predict'*": 8,
+    "members.model.format=SKLearn with members.outputs=*: 'predict_proba'*": 8,
+    "members.model.format=SKLearn with members.outputs=*: 'decision_function'*": 8,
+    "members.model.format=SKLearn with members.outputs=*: 'score_samples'*": 8,
 }
 """The first release whose runtime accepts a field of the spec, values that match a pattern, or one with another."""
 

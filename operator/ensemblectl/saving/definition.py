@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.trees.model import METHODS
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.functions.adapters import forward_record
 from ensemble_runtime.functions.calls import PREDICT_METHODS
@@ -62,6 +63,8 @@ class Model:
     """If its code may name a GPU or 16-bit floats: the mode in which `model` makes its calls."""
     preprocess: Callable[[Any], Any] | None = None
     """Its preprocessing function, if that runs in the member; see `fallbacks`."""
+    method: str | None = None
+    """If the user has passed a bound method of the estimator `original`: its name."""
 
     @property
     def is_bare_estimator(self) -> bool:
@@ -110,7 +113,7 @@ class Model:
             )
         if _list_libraries(self.model) >= {"xgboost"} and type(self.model).__name__ == "Booster":
             return Call(library="xgboost-booster")
-        method = next((name for name in PREDICT_METHODS if hasattr(self.model, name)), None)
+        method = self.method or _find_default_method(self.model)
         if self.kind is Kind.CALLABLE and callable(self.unwrapped):
             method = None
         function = self.unwrapped if method is None else getattr(self.unwrapped, method)
@@ -180,6 +183,7 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
     models: list[Model] = []
     for name, entry in members.items():
         original, preprocess = _split_entry(name, entry)
+        original, method = _split_bound_method(name, original)
         kind = _identify(name, original)
         selection = None if preprocess is not None else _select_keys(name, original, record)
         known = [(function.function, function.selection) for function in functions]
@@ -189,9 +193,8 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
             functions.append(Function(make_unique(label, [each.name for each in functions]), preprocess, selection))
             known.append((preprocess, selection))
         member = make_unique(to_object_name(str(name), "member"), [model.member for model in models])
-        models.append(
-            Model(name, member, kind, original, _prepare(name, original, kind), known.index((preprocess, selection)))
-        )
+        index = known.index((preprocess, selection))
+        models.append(Model(name, member, kind, original, _prepare(name, original, kind), index, method=method))
     definition = _move_to_cpu(Definition(models, functions, combine, is_batched, omitted_keys=record.omitted))
     return definition if definition.has_user_code else replace(definition, is_batched=True)
 
@@ -255,6 +258,24 @@ def _split_entry(name: object, entry: Any) -> tuple[Any, Callable[[Any], Any] | 
     if len(entry) != 2 or not (entry[1] is None or callable(entry[1])):
         raise SaveError(f"members['{name}']: expected a model, or (model, function); name each fold as a member")
     return entry[0], entry[1]
+
+
+def _find_default_method(model: Any) -> str | None:
+    return next((name for name in PREDICT_METHODS if hasattr(model, name)), None)
+
+
+def _split_bound_method(name: str, model: Any) -> tuple[Any, str | None]:
+    """Return the estimator and the name of a method that a tabular format can serve, or else the model and None."""
+    if not inspect.ismethod(model) or not hasattr(model.__self__, "get_params"):
+        return model, None
+    estimator, method = model.__self__, model.__name__
+    library = type(estimator).__module__.partition(".")[0]
+    if library in _BOOSTING_LIBRARIES:
+        is_served = method == _find_default_method(estimator)
+    else:
+        is_served = library == "sklearn" and method in METHODS and hasattr(estimator, "predict")
+    is_tabular = is_served and getattr(estimator, method) == model and _identify(name, estimator) is Kind.TABULAR
+    return (estimator, method) if is_tabular else (model, None)
 
 
 def _list_libraries(model: Any) -> set[str]:

@@ -176,6 +176,7 @@ def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has
     captures.modules |= modules
     header = Header(
         pins=pin_packages(modules, has_code=has_code),
+        modules=tuple(sorted(modules)),
         sources=read_source_lines(findings.functions),
         settings=read_settings([name for name, module in list(sys.modules.items()) if module is not None]),
     )

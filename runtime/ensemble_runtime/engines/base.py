@@ -8,6 +8,7 @@ tried, and its types. Only ``cpu`` and ``gpu`` are public; the types of the othe
 kind              target                      result
 ================  ==========================  ===============================================================
 ``cpu``, ``gpu``  `ModelTarget`               A `Model` that replaces the member's.
+``pipeline``      `ModelTarget`               A `Model` that builds on the selected engine of those two kinds.
 ``fusion``        `fusion.group.FusionGroup`  A `Model` that returns the outputs of all members, in order.
 ``stream``        `Model`                     A `cuda.streams.CompilerFactory`.
 ``partition``     `PartitionTarget`           A `Model` that computes on two devices.

@@ -70,6 +70,10 @@ class EngineGuard:
         """Whether the batches hold real requests."""
         return self._cache.is_serving
 
+    def add_engine(self, engine: str) -> None:
+        """Demote a further engine together with the others."""
+        self._engines = [*self._engines, engine]
+
     def is_sample_due(self, seconds: float) -> bool:
         """Account for a batch that took the engine this long, and return whether to compare it with the reference."""
         self._seconds_until_sample -= seconds
@@ -135,6 +139,11 @@ class GuardedModel:
     def __init__(self, model: Model, reference: Model, guard: EngineGuard) -> None:
         """Serve with `model` until the guard demotes it."""
         self.model, self.reference, self._guard = model, reference, guard
+
+    def add_engine(self, engine: str, model: Model) -> GuardedModel:
+        """Return the model of an engine that builds on this one, under the same guard and with the same fallback."""
+        self._guard.add_engine(engine)
+        return GuardedModel(model, self.reference, self._guard)
 
     def reserve_memory(self, inputs: Sequence[Array]) -> None:
         """While the model loads, let the reference allocate what it needs for a batch, so that profiles include it."""

@@ -23,7 +23,7 @@ from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import ModelBenchmark, autotune
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
 from ensemble_runtime.engines.decisions import StoredDecision
-from ensemble_runtime.engines.guard import GuardedModel, pad_batches
+from ensemble_runtime.engines.guard import GuardedModel, pad_batches, unwrap_engine
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -103,11 +103,18 @@ def optimize_model(
     kind = "gpu" if device.kind is DeviceKind.GPU else "cpu"
     artifacts = open_artifacts(member, path, (*inputs, *outputs), device)
     target = ModelTarget(member, model, path, inputs, outputs, device, artifacts=artifacts)
-    if candidates := find_candidates(member, model, kind, target):
-        tuners = (candidate.tuner for candidate in candidates if candidate.tuner is not None)
-        select: Tuner = next(tuners, _select_engine)
-        model = select(target, candidates, cache)
+    model = _apply_engines(target, kind, cache)
+    model = _apply_engines(replace(target, model=model), "pipeline", cache)
     return pad_batches(model, cache) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
+
+
+def _apply_engines(target: ModelTarget, kind: str, cache: TuningCache) -> Model:
+    candidates = find_candidates(target.member, unwrap_engine(target.model), kind, target)
+    if not candidates:
+        return target.model
+    tuners = (candidate.tuner for candidate in candidates if candidate.tuner is not None)
+    select: Tuner = next(tuners, _select_engine)
+    return select(target, candidates, cache)
 
 
 def open_artifacts(

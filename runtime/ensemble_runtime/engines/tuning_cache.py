@@ -77,7 +77,7 @@ class TuningCache:
     def list_active(self) -> list[str]:
         """Return the engines that compute the cell's batches, or only `REFERENCE`."""
         fusion = [name for name in self._list("fusion") if name != REFERENCE]
-        selected = [*(fusion or self._list("engine")), *self._list("stream")]
+        selected = [*(fusion or self._list("engine")), *self._list("pipeline"), *self._list("stream")]
         return [name for name in dict.fromkeys(selected) if name not in (REFERENCE, *self.list_demoted())] or [
             REFERENCE
         ]
@@ -88,7 +88,7 @@ class TuningCache:
 
     def list_selected(self) -> list[str]:
         """Return all engines that were selected and not demoted, including those of the fallbacks."""
-        selected = dict.fromkeys(name for key in ("fusion", "engine", "stream") for name in self._list(key))
+        selected = dict.fromkeys(name for key in ("fusion", "engine", "pipeline", "stream") for name in self._list(key))
         return [name for name in selected if name not in (REFERENCE, *self.list_demoted())]
 
     def mark_postponed(self) -> None:

@@ -36,8 +36,8 @@ def describe_mismatch(
     for index, spec in enumerate(outputs):
         if spec.is_derived:  # computed on the host, from an output that is compared
             continue
-        expected_rows = [row[index][np.newaxis] for row in expected]
-        actual_rows = [row[index][np.newaxis] for row in actual]
+        expected_rows = [np.expand_dims(row[index], 0) for row in expected]
+        actual_rows = [np.expand_dims(row[index], 0) for row in actual]
         mismatch = _compare_output(spec, expected_rows, actual_rows, tolerance)
         if mismatch is not None:
             return f"output '{spec.name}' {mismatch}"

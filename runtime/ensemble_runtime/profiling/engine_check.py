@@ -58,7 +58,7 @@ def check_engines(request: EngineCheckRequest, cache: Path) -> Iterator[dict[str
     binding.bind(request.device)
     REAL_ROWS.fetch(request.verification, cache)
     files = {member.name: fetch_member(member, cache) for member in request.members}
-    kinds = ("gpu", "stream") if request.device.kind is DeviceKind.GPU else ("cpu",)
+    kinds = ("gpu", "stream") if request.device.kind is DeviceKind.GPU else ("cpu", "pipeline")
     subjects = [([member], [REFERENCE, *_list_engines(member, kinds)]) for member in request.members]
     subjects += [(group, _list_engines(group[0], ("fusion",))) for group in _group_members(request.members, files)]
     for members, engines in subjects:

@@ -20,6 +20,7 @@ from typing import Any, Self
 
 from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.backends.real_rows import REAL_ROWS
+from ensemble_runtime.backends.registry import BACKENDS
 from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.compare.requests import Tensors
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
@@ -33,6 +34,8 @@ from ensemble_runtime.devices.resources import (
 )
 from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
 from ensemble_runtime.engines.guard import unwrap_engine
+from ensemble_runtime.engines.pipelines.engine import find_compiled_pipeline
+from ensemble_runtime.engines.registry import ENGINES
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.loader import Model, is_slow_to_warm_up, load_member, preload_modules
@@ -42,6 +45,7 @@ from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified
 from ensemble_runtime.storage.external_data import total_model_bytes
 from ensemble_runtime.util.optional_dependencies import preload
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
+from ensemble_runtime.versions.installed import read_installed_versions
 
 logger = logging.getLogger(__name__)
 
@@ -349,8 +353,10 @@ def _can_time_first_call(subject: ProfiledMember, path: Path, device: Device) ->
 
 
 def _is_plain_forest(member: Member, model: Model) -> bool:
-    """Return whether a model consists of trees, without the steps of a pipeline."""
-    if not isinstance(model, TabularModel) or model.estimator.takes_frame:
+    """Return whether a model consists of trees, without steps of a pipeline that have no engine."""
+    if not isinstance(model, TabularModel):
+        return False
+    if model.estimator.takes_frame and find_compiled_pipeline(model) is None:
         return False
     return model.estimator.read_forest is not None or member.model.format == ModelFormat.CATBOOST
 
@@ -460,3 +466,8 @@ def read_free_bytes(gpu: Device) -> int:
 def import_libraries(member: Member) -> None:
     """Import the libraries of the member's format. Loading the member reports any that are missing."""
     preload(preload_modules([member]))
+    # Each of these reads the metadata of all packages, which takes longer than profiling a small member.
+    BACKENDS.list_names()
+    ENGINES.list_names()
+    if member.model.trained_with:
+        read_installed_versions()

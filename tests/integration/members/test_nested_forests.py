@@ -13,6 +13,7 @@ from lightgbm import LGBMClassifier, LGBMRegressor
 from scipy import sparse
 from sklearn import ensemble
 from sklearn.calibration import CalibratedClassifierCV
+from sklearn.compose import TransformedTargetRegressor
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, OrdinalEncoder, StandardScaler
@@ -72,7 +73,7 @@ def test_nested_forest_returns_the_librarys_exact_results(model, targets, tmp_pa
     served, cache = load(model, "probabilities" if is_classifier else "prediction", expected.shape[1], tmp_path, core)
 
     np.testing.assert_array_equal(served.model.predict([ROWS])[0], expected)
-    assert cache.list_active() == ["trees.cpu.nested"]
+    assert cache.list_active()[0] == "trees.cpu.nested"
 
 
 def to_words(rows, dtype):
@@ -90,7 +91,7 @@ def to_words(rows, dtype):
     ],
     ids=["one-hot", "ordinal"],
 )
-def test_encoder_reads_texts_as_a_block_with_the_librarys_results(encoder, dtype, tmp_path, core):
+def test_encoder_after_own_code_has_a_kernel_with_the_librarys_results(encoder, dtype, tmp_path, core):
     spelling = FunctionTransformer(to_words, kw_args={"dtype": dtype})
     model = make_pipeline(spelling, encoder, stack(ensemble.RandomForestRegressor(5, random_state=0)))
     model.fit(ROWS, AMOUNTS)
@@ -101,7 +102,7 @@ def test_encoder_reads_texts_as_a_block_with_the_librarys_results(encoder, dtype
         (predictions,) = served.model.predict([rows])
 
     np.testing.assert_array_equal(predictions[:, 0], model.predict(rows))
-    assert library_check.called == (dtype == "category")
+    assert not library_check.called
 
 
 def test_subclass_of_a_forest_keeps_its_own_code():
@@ -153,7 +154,7 @@ def count_compiled_parts(model, folder, device) -> int:
     is_classifier = hasattr(model, "predict_proba")
     expected = model.predict_proba(ROWS) if is_classifier else model.predict(ROWS)[:, None]
     served, cache = load(model, "probabilities" if is_classifier else "prediction", expected.shape[1], folder, device)
-    assert cache.list_active() == ["trees.cpu.nested"]
+    assert cache.list_active()[0] == "trees.cpu.nested"
     np.testing.assert_allclose(served.model.predict([ROWS[:1]])[0], expected[:1], atol=1e-5)
     with patch.object(CompiledForest, "add_up", autospec=True, side_effect=CompiledForest.add_up) as add_up:
         np.testing.assert_allclose(served.model.predict([ROWS])[0], expected, atol=1e-5)
@@ -170,6 +171,9 @@ COMPOSITES = {
     "missing": (vote_after(add_gaps, "forest", "histogram", "xgboost", "lightgbm"), AMOUNTS, 4),
     "categories": (vote_after(add_category, "histogram", "xgboost", "lightgbm"), AMOUNTS, 3),
     "trees on top": (ensemble.StackingRegressor(make_regressors("forest", "xgboost"), TREES_ON_TOP, cv=2), AMOUNTS, 1),
+    "target": (TransformedTargetRegressor(TREES_ON_TOP, func=np.log, inverse_func=np.exp), np.exp(AMOUNTS), 1),
+    "sigmoid": (CalibratedClassifierCV(make_classifiers()[0][1], cv=2), CLASSES > 0, 2),
+    "isotonic": (CalibratedClassifierCV(make_classifiers()[0][1], cv=2, method="isotonic"), CLASSES > 0, 0),
     "labels": (ensemble.StackingClassifier(make_classifiers()[:1], cv=2, stack_method="predict"), CLASSES, 0),
 }
 

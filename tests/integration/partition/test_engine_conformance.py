@@ -89,7 +89,7 @@ def save_nested_forest(folder: Path) -> Path:
     return folder / "voter.skops"
 
 
-@pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.fusion.")])
+@pytest.mark.parametrize("name", ["trees.fusion.numba", "trees.fusion.shared"])
 def test_tree_fusion_engine_returns_outputs_of_all_members(name: str, tmp_path: Path) -> None:
     table = make_table(seed=9)
     inputs, rows = make_inputs(table)

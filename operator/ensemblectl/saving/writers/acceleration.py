@@ -63,3 +63,13 @@ def describe_acceleration(
             description += ", as far as its `engines` in the manifest allow"
         descriptions[model.name] = description
     return descriptions
+
+
+def describe_estimator_engines(estimator: Estimator) -> str:
+    """Like `describe_tree_engines`, for a scikit-learn estimator, whose steps may have an engine too."""
+    from ensemble_runtime.engines.pipelines.compiler import has_kernels  # it imports scikit-learn
+
+    description = describe_tree_engines(estimator)
+    if description.startswith(_IN_LIBRARY) and has_kernels(estimator):
+        return description.replace(_IN_LIBRARY, "accelerated in part (the steps of its pipeline)")
+    return description

@@ -8,6 +8,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
+from ensemble_runtime.backends.base import cast_output
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.registry import detect_format, get_backend
 from ensemble_runtime.backends.trees.backend import TabularBackend
@@ -22,7 +23,7 @@ from ensemble_runtime.functions.layout import Form
 from ensemblectl.authoring.columns import is_category_use
 from ensemblectl.saving.definition import Kind, Model
 from ensemblectl.saving.pickling import pickle_estimator
-from ensemblectl.saving.writers.acceleration import describe_tree_engines
+from ensemblectl.saving.writers.acceleration import describe_estimator_engines, describe_tree_engines
 from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
 
 
@@ -76,6 +77,8 @@ def list_category_columns(model: Any) -> set[str | int]:
 
 def is_classifier(model: Model) -> bool:
     """Return whether a model is known to return probabilities."""
+    if model.method not in (None, "predict_proba"):
+        return False
     with suppress(Exception):  # the model will become a Python member
         return model.kind is Kind.TABULAR and _describe(model.model).operator is LastOperator.CLASSIFIER
     return False
@@ -117,9 +120,9 @@ def _write_booster(task: Task, library: str) -> StoredMember:
     backend = get_backend(name)
     assert isinstance(backend, TabularBackend)
     estimator = backend.parse(path, 1)
-    settings, features = _find_settings(task, estimator)
+    settings, estimator = _find_settings(task, estimator)
     acceleration = describe_tree_engines(estimator)
-    return StoredMember(path, {"format": name}, settings, features=features, acceleration=acceleration)
+    return StoredMember(path, {"format": name}, settings, features=estimator.features, acceleration=acceleration)
 
 
 def _remove_training_record(metadata: Any) -> None:
@@ -130,8 +133,7 @@ def _remove_training_record(metadata: Any) -> None:
 
 
 def _write_pickle(task: Task) -> StoredMember:
-    estimator = _describe(task.model.model)
-    settings, features = _find_settings(task, estimator)
+    settings, estimator = _find_settings(task, _describe(task.model.model))
     pickled = pickle_estimator(_copy_as_it_predicts(task.model.model))
     path = task.make_path(".pkl")
     path.write_bytes(pickled.content)
@@ -140,18 +142,20 @@ def _write_pickle(task: Task) -> StoredMember:
     except ModelInvalidError as error:
         raise UnsuitableError("it holds no estimator of scikit-learn or of a boosting library") from error
     source = {"format": ModelFormat.SKLEARN, "allow_pickle": True, "trained_with": pickled.header.pins}
-    return StoredMember(path, source, settings, features=features, acceleration=describe_tree_engines(estimator))
+    acceleration = describe_estimator_engines(estimator)
+    return StoredMember(path, source, settings, features=estimator.features, acceleration=acceleration)
 
 
-def _find_settings(task: Task, estimator: Estimator) -> tuple[dict[str, Any], Sequence[Feature]]:
-    """Return the fields of the member with which the runtime reproduces the live model, and its features.
+def _find_settings(task: Task, estimator: Estimator) -> tuple[dict[str, Any], Estimator]:
+    """Return the fields of the member with which the runtime reproduces the live model, and what it then serves.
 
     Raises:
         UnsuitableError: There are none.
     """
     base: dict[str, Any] = {}
-    if estimator.alternative is not None:  # the backend serves the scores of an outlier detector by default
-        base["outputs"] = {task.outputs[0].name: estimator.alternative.output}
+    output = _choose_output(estimator, task.layout.call.method)
+    if output is not None:
+        base["outputs"] = {task.outputs[0].name: output}
     candidates = [base]
     columns = [column for column in task.layout.arguments.leaves[0].columns if column.categories]
     if columns:  # not every file records its categories
@@ -166,8 +170,16 @@ def _find_settings(task: Task, estimator: Estimator) -> tuple[dict[str, Any], Se
         except Exception as error:  # the libraries raise arbitrary exceptions
             causes.append(str(error) if isinstance(error, UnsuitableError) else summarize_error(error))
         else:
-            return settings, model.estimator.features
+            return settings, model.estimator
     raise UnsuitableError(causes[-1])
+
+
+def _choose_output(estimator: Estimator, method: str | None) -> str | None:
+    """Return the output that selects a method, unless the backend serves that method by default."""
+    if estimator.describe_method is None or method == estimator.method:
+        return None
+    is_outlier_label = estimator.alternative is not None and method == "predict"
+    return "prediction" if is_outlier_label else method  # earlier runtimes know only this name
 
 
 def _spell_categories(categories: Sequence[Any]) -> tuple[str, ...]:
@@ -177,4 +189,5 @@ def _spell_categories(categories: Sequence[Any]) -> tuple[str, ...]:
 def _check_predictions(task: Task, model: TabularModel) -> None:
     for example in task.examples:
         actual = model.predict([example.inputs[spec.name] for spec in task.inputs])
-        check_outputs(example.outputs, actual, tolerances.TABULAR.relative)
+        expected = list(map(cast_output, example.outputs, task.outputs))  # the runtime returns labels as bytes
+        check_outputs(expected, actual, tolerances.TABULAR.relative)

@@ -1,4 +1,4 @@
-"""Finds the estimators within scikit-learn's stacks and votes whose results an engine may round differently.
+"""Finds the estimators within scikit-learn's meta-estimators whose results an engine may round differently.
 
 An engine adds the leaves in another order than the library. A mean or a linear model keeps that difference small. A
 tree on top does not: the votes of a forest often equal one of its thresholds, and the last bit then selects the leaf.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
+
+import numpy as np
 
 
 def list_replaceable_calls(model: Any, method: str) -> Iterator[tuple[Any, str]]:
@@ -31,7 +33,22 @@ def _list_inner_calls(model: Any, method: str) -> list[tuple[Any, str]]:
         return [(model[-1], method)]
     if kind.endswith("SearchCV") and hasattr(model, "best_estimator_"):
         return [(model.best_estimator_, method)]
+    if kind == "TransformedTargetRegressor" and _has_smooth_inverse(model.transformer_):
+        return [(model.regressor_, method)]
+    # An isotonic calibration is nearly a step function.
+    if (kind, method) == ("CalibratedClassifierCV", "predict_proba") and model.method == "sigmoid":
+        estimators = [fold.estimator for fold in model.calibrated_classifiers_]
+        return [(estimator, method) for estimator in estimators if not hasattr(estimator, "decision_function")]
     return []
+
+
+def _has_smooth_inverse(transformer: Any) -> bool:
+    kind = type(transformer).__name__
+    if not type(transformer).__module__.startswith("sklearn."):
+        return False
+    if kind == "FunctionTransformer":
+        return transformer.inverse_func in (None, np.exp, np.expm1, np.square)
+    return kind.endswith(("Scaler", "PowerTransformer"))
 
 
 def _list_stack_calls(stack: Any, method: str) -> list[tuple[Any, str]]:

@@ -251,10 +251,15 @@ class FeatureReader:
         known = range(len(self.categories)) if any(isinstance(x, str) for x in self.categories) else self.categories
         return [*known, np.nan if self.column.datatype.fractions else -77, -77]
 
+    def find_unknown(self, elements: Array) -> Array:
+        """Return whether each element of a column with categories is none of them, and not null."""
+        assert self.index is not None
+        return np.asarray(self.index.find_codes(elements) == _UNKNOWN)
+
     def report_unknown(self, elements: Array) -> None:
         """Report which rows have an unknown category."""
         if self.index is not None:
-            report_unknown_categories(self._member, self.label, self.index.find_codes(elements) == _UNKNOWN)
+            report_unknown_categories(self._member, self.label, self.find_unknown(elements))
 
     def read_for_matrix(self, elements: Array) -> Array:
         """Return numbers, or the strings that CatBoost takes. `_CodedColumns` reads the codes of categories."""
@@ -384,7 +389,7 @@ class FeatureTable:
         self._dtype = np.dtype(object if has_strings else np.float64 if is_wide else np.float32)
         self._converted = [(i, reader) for i, reader in enumerate(self.readers) if not reader.is_plain_number]
         self._coded, self._uncoded = self._group_converted()
-        self._varying = [reader.column for reader in self.readers if reader.depends_on_dtype]
+        self.varying_columns = [reader.column for reader in self.readers if reader.depends_on_dtype]
         self._copies = []
         for index in range(len(inputs)):
             own = [i for i, x in enumerate(self.readers) if x.is_plain_number and x.column.input == index]
@@ -393,7 +398,7 @@ class FeatureTable:
                 self._copies.append((index, _to_selector(own), _to_selector(positions)))
         is_in_order = [column.position for _, column in pairs] == list(range(math.prod(inputs[0].shape)))
         self._is_passed_through = len(inputs) == 1 and is_in_order and not self._converted
-        self._names = [feature.name or i for i, (feature, _) in enumerate(pairs)]
+        self.names = [feature.name or i for i, (feature, _) in enumerate(pairs)]
 
     def _group_converted(self) -> tuple[list[_CodedColumns], dict[int, FeatureReader]]:
         """Return the columns that a matrix holds as codes, and the other converted ones by feature."""
@@ -457,7 +462,7 @@ class FeatureTable:
     def _labels(self) -> Any:
         import pandas
 
-        return pandas.Index(self._names) if isinstance(self._names[0], str) else None
+        return pandas.Index(self.names) if isinstance(self.names[0], str) else None
 
     def map_frames(self, function: Callable[[Any], Array], inputs: Sequence[Array]) -> Array:
         """Apply a function to the features as a DataFrame, or as an array if they are floats without names."""
@@ -471,12 +476,12 @@ class FeatureTable:
 
         def apply(tables: Sequence[Array]) -> list[Array]:
             columns = [reader.read_for_frame(reader.column.select(tables)) for reader in self.readers]
-            return [function(pandas.DataFrame(dict(zip(self._names, columns, strict=True))))]
+            return [function(pandas.DataFrame(dict(zip(self.names, columns, strict=True))))]
 
         tables = flatten_inputs(inputs)
         for _, reader in self._converted:
             reader.report_unknown(reader.column.select(tables))
-        return map_row_groups(apply, self._varying, tables)[0]
+        return map_row_groups(apply, self.varying_columns, tables)[0]
 
 
 def _list_used_columns(features: Sequence[Feature], inputs: Sequence[TensorSpec]) -> list[InputColumn]:

@@ -18,6 +18,11 @@ from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 Transform = Callable[[Array], Array]
 """Maps a matrix to another with as many rows."""
 
+MapFrames = Callable[[Callable[[Any], Array], Sequence[Array]], Array]
+"""See `FeatureTable.map_frames`."""
+
+METHODS = ("decision_function", "predict", "predict_proba", "score_samples")
+"""The methods of a scikit-learn estimator that a member's `outputs` can name."""
 MAX_NODES = 2_000_000
 """Building an engine takes several hundred bytes per node."""
 _MIN_NESTED_TREES = 10
@@ -143,14 +148,28 @@ class NestedPart:
 class NestedForests:
     """The tree models within a scikit-learn estimator that is no forest itself."""
 
-    estimator: Any
     forests: Sequence[Any]
     """All random forests, including those that are also among `parts`."""
     parts: Sequence[NestedPart]
-    encoders: Sequence[Any]
-    """The library's own one-hot and ordinal encoders."""
-    bind: Callable[[Any], Callable[[Any], Array]]
-    """Returns the `predict_frame` of a copy of the estimator."""
+
+
+@dataclass(frozen=True)
+class EstimatorCall:
+    """The served method of a scikit-learn estimator, in parts that an engine can replace."""
+
+    model: Any
+    method: str
+    convert: Callable[[Any], Any]
+    """Maps the DataFrame of the features to the method's argument."""
+
+    def __call__(self, frame: Any) -> Array:
+        return stack_predictions(getattr(self.model, self.method)(self.convert(frame)))
+
+
+def stack_predictions(values: Any) -> Array:
+    """Return an estimator's result as one array. A multi-label classifier returns both probabilities of each label."""
+    is_multi_label = isinstance(values, list) and np.ndim(values[0]) == 2
+    return np.stack([x[:, -1] for x in values], axis=1) if is_multi_label else np.asarray(values)
 
 
 @dataclass(frozen=True)
@@ -180,6 +199,12 @@ class Estimator:
     nested_forests: NestedForests | None = None
     kernel_obstacle: str | None = None
     """Why the compiled kernel cannot run some of the model's trees, and the remedy."""
+    bind_last_step: Callable[[Any], Callable[[Any], Array]] | None = None
+    """Given a pipeline's trees or a copy of them, returns the part of `transform` that follows the earlier steps."""
+    method: str | None = None
+    """The method of a scikit-learn estimator that is served by default."""
+    describe_method: Callable[[str], Estimator] | None = None
+    """Returns the same model with the unchanged results of one of `METHODS`."""
     needs_float64: bool | None = False
     """Whether rounding the numbers to FP32 changes predictions; None if the forest's thresholds decide."""
     threshold: float | None = None
@@ -219,6 +244,8 @@ class TabularModel:
         requested = member.outputs.get(outputs[0].name, outputs[0].name)
         if estimator.alternative is not None and requested == estimator.alternative.output:
             estimator = estimator.alternative
+        elif estimator.describe_method is not None and member.outputs.get(outputs[0].name) in METHODS:
+            estimator = estimator.describe_method(requested)
         if estimator.category_lists is not None:
             estimator = replace(estimator, features=estimator.category_lists.match_listed(member.categories or {}))
         match_tensors("outputs", [estimator.output], outputs, member.outputs)
@@ -227,7 +254,8 @@ class TabularModel:
         self.is_classifier = estimator.operator is LastOperator.CLASSIFIER
         self.table = FeatureTable(estimator.features, member, inputs)
         self._output = outputs[0]
-        self._predict_frame = estimator.predict_frame
+        self.frame_predictor = estimator.predict_frame
+        self._map_frames: MapFrames = self.table.map_frames
         # Manifests of earlier releases have neither types nor numeric examples, so their synthetic rows are random.
         has_random_rows = any(not x.text and x.column_types is None and not x.examples for x in inputs)
         if has_random_rows and estimator.ignore_unknown_numbers is not None:
@@ -235,7 +263,7 @@ class TabularModel:
         if not estimator.takes_frame:
             self.table.require_numbers()
             if not self._has_named_categories():
-                self._predict_frame = None
+                self.frame_predictor = None
 
     def _has_named_categories(self) -> bool:
         """Return whether the library needs a DataFrame. XGBoost takes unnamed categories only as codes in a matrix."""
@@ -249,6 +277,12 @@ class TabularModel:
         return self.estimator.transform(self.table.to_matrix(inputs))
 
     @property
+    def call(self) -> EstimatorCall | None:
+        """The call of a scikit-learn estimator that takes a DataFrame, or of an engine's copy of it."""
+        call = self.frame_predictor or self.estimator.predict_frame
+        return call if isinstance(call, EstimatorCall) else None
+
+    @property
     def has_engine(self) -> bool:
         """Whether an engine has replaced the library's predictor."""
         return self.predictor is not self.estimator.predict
@@ -256,7 +290,7 @@ class TabularModel:
     @property
     def uses_predictor(self) -> bool:
         """Whether `predict` applies the predictor to the result of `encode`, and not the library to a DataFrame."""
-        return self._predict_frame is None
+        return self.frame_predictor is None
 
     def describe_encoding(self) -> Hashable:
         """Return a key that is equal only for models whose `encode` has the same result."""
@@ -269,10 +303,10 @@ class TabularModel:
         return shared.encode
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        if self._predict_frame is None:
+        if self.frame_predictor is None:
             values = self.predictor(self.encode(inputs))
         else:
-            values = self.table.map_frames(self._predict_frame, inputs)
+            values = self._map_frames(self.frame_predictor, inputs)
         return [self.to_output(values, len(inputs[0]))]
 
     def to_output(self, values: Array, rows: int) -> Array:
@@ -287,15 +321,16 @@ class TabularModel:
                 values = np.concatenate((1 - values, values), axis=1)
         return cast_output(values, self._output)
 
-    def with_frame_predictor(self, predict_frame: Callable[[Any], Array]) -> Self:
-        """Return a copy that passes the DataFrame of the features to another function."""
+    def with_frame_predictor(self, predict_frame: Callable[[Any], Array], map_frames: MapFrames | None = None) -> Self:
+        """Return a copy that passes the features to another function, by default as a DataFrame."""
         model = copy(self)
-        model._predict_frame = predict_frame
+        model._map_frames = map_frames or self._map_frames
+        model.frame_predictor = predict_frame
         return model
 
     def with_predictor(self, predictor: Transform) -> Self:
         """Return a copy that runs an engine's predictor on the result of `encode`."""
         model = copy(self)
         model.predictor = predictor
-        model._predict_frame = None
+        model.frame_predictor = None
         return model

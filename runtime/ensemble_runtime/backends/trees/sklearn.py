@@ -27,6 +27,7 @@ from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
 from ensemble_runtime.backends.trees.model import (
     Estimator,
+    EstimatorCall,
     Forest,
     NestedForests,
     NestedPart,
@@ -34,6 +35,7 @@ from ensemble_runtime.backends.trees.model import (
     identity,
     sigmoid,
     softmax,
+    stack_predictions,
 )
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
@@ -198,31 +200,37 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         features = [Feature("", FeatureUse.TEXT)]
         convert = _to_texts
 
-    bind = partial(_bind_method, model, convert=convert)
+    call = EstimatorCall(model, method, convert)
 
     # What a pipeline computes from a rounded value cannot be foreseen.
-    estimator = Estimator(
-        features, bind(method), None, takes_frame=True, predict_frame=bind(method), needs_float64=True
-    )
+    estimator = Estimator(features, call, None, takes_frame=True, predict_frame=call, needs_float64=True)
     estimator = replace(estimator, ignore_unknown_numbers=partial(_ignore_unknown_numbers, parts))
+    estimator = replace(estimator, method=method, describe_method=partial(_describe_method, estimator, call, threads))
     estimator = _describe_output(estimator, model, last, method)
     booster = _try_wrap_booster(last, threads)
     estimator = replace(estimator, quantiles=_read_quantiles(last) if booster is None else booster.quantiles)
     if _is_outlier_detector(last) and method != "predict":
         # Earlier releases served the labels under this name.
-        labels = replace(estimator, predict=bind("predict"), predict_frame=bind("predict"), output_name="prediction")
+        labels = replace(_describe_method(estimator, call, threads, "predict"), output_name="prediction")
         return replace(estimator, alternative=labels)
     estimator = _expose_trees(estimator, model, booster, method, convert)
     if estimator.read_forest is not None:
-        return estimator
+        return replace(estimator, bind_last_step=partial(_bind_last_step, estimator, booster, method))
     obstacles = (_explain_unsupported_trees(part) for part in parts if _is_tree_model(part))
     estimator = replace(estimator, kernel_obstacle=next(filter(None, obstacles), None))
-    return replace(estimator, nested_forests=_find_nested_forests(model, method, convert, threads))
+    return replace(estimator, nested_forests=_find_nested_forests(model, method, threads))
 
 
-def _bind_method(model: Any, name: str, convert: Callable[[Any], Any]) -> Callable[[Any], Array]:
-    predict = getattr(model, name)
-    return lambda frame: _to_array(predict(convert(frame)))
+def _describe_method(estimator: Estimator, call: EstimatorCall, threads: int, method: str) -> Estimator:
+    if not hasattr(call.model, method):
+        raise ModelInvalidError(f"`outputs`: {type(call.model).__name__} has no `{method}`; name one of its methods")
+    call = replace(call, method=method)
+    nested_forests = _find_nested_forests(call.model, method, threads)
+    return replace(estimator, predict=call, predict_frame=call, nested_forests=nested_forests, output_name=method)
+
+
+def _bind_last_step(estimator: Estimator, booster: Estimator | None, method: str, step: Any) -> Callable[[Any], Array]:
+    return _expose_trees(estimator, step, booster, method, identity).transform
 
 
 def _expose_trees(
@@ -241,9 +249,8 @@ def _expose_trees(
     return estimator
 
 
-def _find_nested_forests(model: Any, method: str, convert: Callable[[Any], Any], threads: int) -> NestedForests | None:
-    objects = list(_walk(model, set()))
-    forests = list(filter(_is_random_forest, objects))
+def _find_nested_forests(model: Any, method: str, threads: int) -> NestedForests | None:
+    forests = list(filter(_is_random_forest, _walk(model, set())))
     parts = []
     for inner_model, inner_method in list_replaceable_calls(model, method):
         part = _describe_part(inner_model, inner_method, threads)
@@ -251,12 +258,7 @@ def _find_nested_forests(model: Any, method: str, convert: Callable[[Any], Any],
             parts.append(part)
     if not forests and not parts:
         return None
-    encoders = list(filter(_is_categorical_encoder, objects))
-    return NestedForests(model, forests, parts, encoders, partial(_bind_method, name=method, convert=convert))
-
-
-def _is_categorical_encoder(model: Any) -> bool:
-    return type(model).__name__ in ("OneHotEncoder", "OrdinalEncoder") and is_from_library(model, "sklearn")
+    return NestedForests(forests, parts)
 
 
 def _describe_part(model: Any, method: str, threads: int) -> NestedPart | None:
@@ -386,7 +388,7 @@ def _takes_texts(predict: Callable[[Any], Any]) -> bool:
 
     texts = pandas.Series(DEFAULT_EXAMPLES[ColumnType.STRING])
     try:
-        return len(_to_array(predict(texts))) == len(texts)
+        return len(stack_predictions(predict(texts))) == len(texts)
     except Exception:  # the user's code may raise anything
         return False
 
@@ -398,12 +400,6 @@ def _to_texts(frame: Any) -> Any:
 def _needs_array(features: Sequence[Feature]) -> bool:
     """Return whether a model was trained without names. Only a DataFrame has the dtype `category`, though."""
     return bool(features) and not features[0].name and all(x.use is not FeatureUse.CODE for x in features)
-
-
-def _to_array(values: Any) -> Array:
-    # A multi-label classifier returns both probabilities of each label.
-    is_multi_label = isinstance(values, list) and np.ndim(values[0]) == 2
-    return np.stack([x[:, -1] for x in values], axis=1) if is_multi_label else np.asarray(values)
 
 
 def _describe_output(estimator: Estimator, model: Any, last: Any, method: str) -> Estimator:
@@ -483,7 +479,9 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
         return matrix
 
     def predict(matrix: Array) -> Array:
-        return _to_array(getattr(last, method)(matrix if names is None else pandas.DataFrame(matrix, columns=names)))
+        return stack_predictions(
+            getattr(last, method)(matrix if names is None else pandas.DataFrame(matrix, columns=names))
+        )
 
     estimator = replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
     if head is not None:
@@ -516,7 +514,7 @@ def _expose_categorical_booster(
         return np.ascontiguousarray(last._preprocess_X(features, reset=False), np.float64)
 
     def predict(matrix: Array) -> Array:
-        return _to_array(getattr(without_encoder, method)(np.minimum(matrix, limits)))
+        return stack_predictions(getattr(without_encoder, method)(np.minimum(matrix, limits)))
 
     return replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
 

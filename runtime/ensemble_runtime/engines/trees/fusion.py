@@ -49,7 +49,7 @@ class SharedEncodingEngine(Engine[FusionGroup, Model]):
     def applies(self, target: FusionGroup) -> bool:
         models = _list_models(target)
         is_tabular = len(models) == len(target.models)
-        # A pipeline spends most of its time in its own steps.
+        # Pipelines have their own fusion engine.
         has_pipelines = any(model.estimator.takes_frame for model in models)
         return is_tabular and not has_pipelines and target.device.kind is DeviceKind.CPU
 
@@ -224,11 +224,13 @@ class GroupBenchmark(Benchmark[Model]):
         models = _list_models(self._group)
         leader = models[0]
         synthetic = _draw_synthetic_rows(self._group, BATCH_SIZES[-1])
-        if leader.estimator.read_forest is None or not all(model.has_engine for model in models):
+        is_plain_forest = leader.estimator.read_forest is not None and not leader.estimator.takes_frame
+        if not is_plain_forest or not all(model.has_engine for model in models):
             return synthetic
         example = leader.encode(synthetic)
         if example.shape[1] != len(leader.table.readers):  # the features of the trees are not the columns
             return synthetic
+        assert leader.estimator.read_forest is not None
         random = np.random.default_rng(0)
         nodes = Nodes(leader.estimator.read_forest(), example.shape[1], example.dtype)
         return draw_inputs(leader, self._group.inputs, draw_threshold_rows(nodes, random), random)

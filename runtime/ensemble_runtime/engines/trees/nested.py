@@ -21,7 +21,6 @@ from ensemble_runtime.backends.trees.model import Forest, NestedPart, TabularMod
 from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.trees.compiled import CompiledForest
 from ensemble_runtime.engines.trees.compiler import has_numba
-from ensemble_runtime.engines.trees.encoders import copy_with_block_reader
 from ensemble_runtime.engines.trees.nodes import Nodes, ThresholdCases, draw_threshold_rows
 
 logger = logging.getLogger(__name__)
@@ -31,7 +30,7 @@ _BUILD_COPIES = 3
 
 
 class NestedForestEngine(Engine[ModelTarget, Model]):
-    """Runs a copy of the estimator in which the trees, and the input checks of its encoders, are replaced."""
+    """Runs a copy of the estimator in which the trees are replaced."""
 
     max_time_ratio = None  # the other steps of the estimator would blur a timing
 
@@ -44,7 +43,8 @@ class NestedForestEngine(Engine[ModelTarget, Model]):
     def build(self, target: ModelTarget) -> Model | None:
         assert isinstance(target.model, TabularModel)
         nested = target.model.estimator.nested_forests
-        assert nested is not None
+        call = target.model.call
+        assert nested is not None and call is not None
         replacements = {id(forest): _with_plain_loop(forest) for forest in nested.forests}
         for part in nested.parts:
             compiled = _try_compiling(part, target)
@@ -52,10 +52,8 @@ class NestedForestEngine(Engine[ModelTarget, Model]):
                 replacements[id(part.model)] = compiled
         if not replacements:
             return None
-        for encoder in nested.encoders:
-            replacements[id(encoder)] = copy_with_block_reader(encoder)
-        estimator = copy.deepcopy(nested.estimator, memo=replacements)
-        return target.model.with_frame_predictor(nested.bind(estimator))
+        estimator = copy.deepcopy(call.model, memo=replacements)
+        return target.model.with_frame_predictor(replace(call, model=estimator))
 
 
 def _try_compiling(part: NestedPart, target: ModelTarget) -> Any | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
@@ -73,8 +73,8 @@ def may_take_texts(model: Any) -> bool:
     return _find_library(model) not in _BOOSTERS and not hasattr(model, "n_features_in_")
 
 
-def wrap_estimator(model: Any, *, takes_texts: bool) -> TableModel:
-    """Describe a loaded estimator."""
+def wrap_estimator(model: Any, *, takes_texts: bool, outputs: Iterable[str] = ()) -> TableModel:
+    """Describe a loaded estimator. The values of its member's `outputs` may name the method to call."""
     if _find_library(model) in _BOOSTERS:
         return _BOOSTERS[_find_library(model)](model)
     import sklearn
@@ -91,11 +91,16 @@ def wrap_estimator(model: Any, *, takes_texts: bool) -> TableModel:
         # A first step of the user's own records no features, and may select columns by name.
         return frame.to_numpy() if hasattr(model, "n_features_in_") else frame
 
+    library = f"scikit-learn {sklearn.__version__}"
+    categories = set(_find_string_categories(model, set()))
+    method = next((name for name in outputs if name != "predict_proba" and hasattr(model, name)), None)
+    if method is not None:
+        return TableModel(library, lambda frame: {method: getattr(model, method)(to_table(frame))}, names, categories)
     return TableModel(
-        f"scikit-learn {sklearn.__version__}",
+        library,
         lambda frame: _predict(model, to_table(frame)),
         names,
-        set(_find_string_categories(model, set())),
+        categories,
         classes=spell_classes(classes) if has_one_target else (),
         returns_logits=not hasattr(model, "predict_proba"),
         predict_labels=make_label_predictor(model, to_table),

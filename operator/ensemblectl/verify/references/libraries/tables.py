@@ -68,7 +68,7 @@ def open_table_reference(subject: Subject, rows: UserRows) -> Reference:
         estimator = load_estimator(subject.path, allow_pickle=source.allow_pickle)
         has_one_column = len(subject.member.columns or ()) == 1 or [math.prod(x.shape) for x in subject.inputs] == [1]
         is_text_model = may_take_texts(estimator) and has_one_column and any(spec.text for spec in subject.inputs)
-        model = wrap_estimator(estimator, takes_texts=is_text_model)
+        model = wrap_estimator(estimator, takes_texts=is_text_model, outputs=subject.member.outputs.values())
     if is_text_model:
         frame = pandas.DataFrame({"text": select_texts(subject, rows)[:, 0]})
         return _build_reference(model, _Table(frame), ColumnOrder(["text"], ["text"]))

@@ -1,0 +1,236 @@
+"""Turns a method of a fitted estimator into a function that runs kernels wherever a step has one."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections.abc import Callable, Sequence
+from copy import copy
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+from sklearn.feature_selection import SelectorMixin
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.trees.lineage import is_from_library
+from ensemble_runtime.backends.trees.model import Estimator, EstimatorCall, identity
+from ensemble_runtime.engines.pipelines.columns import ColumnTransformer
+from ensemble_runtime.engines.pipelines.encoders import OneHotEncoder, ValueEncoder
+from ensemble_runtime.engines.pipelines.numeric import Imputer, Scaler, Selector
+from ensemble_runtime.engines.pipelines.step import CheckedStep, Step, copy_for_arrays
+from ensemble_runtime.engines.pipelines.table import Table, to_library, to_matrix
+
+logger = logging.getLogger(__name__)
+
+_KERNELS: dict[str, Callable[[Any], Step]] = {
+    "MaxAbsScaler": Scaler,
+    "MinMaxScaler": Scaler,
+    "RobustScaler": Scaler,
+    "StandardScaler": Scaler,
+    "SimpleImputer": Imputer,
+    "OneHotEncoder": OneHotEncoder,
+    "OrdinalEncoder": ValueEncoder,
+    "TargetEncoder": ValueEncoder,
+}
+_CHILDREN = {
+    "CalibratedClassifierCV": "calibrated_classifiers_",
+    "_CalibratedClassifier": "estimator",
+    "FeatureUnion": "transformer_list",
+    "FixedThresholdClassifier": "estimator_",
+    "HistGradientBoostingClassifier": "_preprocessor",
+    "HistGradientBoostingRegressor": "_preprocessor",
+    "MultiOutputClassifier": "estimators_",
+    "MultiOutputRegressor": "estimators_",
+    "OneVsRestClassifier": "estimators_",
+    "StackingClassifier": "estimators_",
+    "StackingRegressor": "estimators_",
+    "TransformedTargetRegressor": "regressor_",
+    "TunedThresholdClassifierCV": "estimator_",
+    "VotingClassifier": "estimators_",
+    "VotingRegressor": "estimators_",
+}
+"""The meta-estimators that read only the shape of their input, each with the attribute to which it passes the input."""
+_NUMERIC_MODULES = (
+    "sklearn.cluster.",
+    "sklearn.decomposition.",
+    "sklearn.discriminant_analysis",
+    "sklearn.impute._knn",
+    "sklearn.linear_model.",
+    "sklearn.naive_bayes",
+    "sklearn.neighbors.",
+    "sklearn.neural_network.",
+    "sklearn.preprocessing._data",
+    "sklearn.preprocessing._discretization",
+    "sklearn.preprocessing._polynomial",
+    "sklearn.svm.",
+)
+"""Their estimators begin by converting a DataFrame to an array, which takes most of their time for a few rows."""
+_METHODS = ("decision_function", "predict", "predict_proba", "transform")
+
+
+class Compiler:
+    """Compiles the parts of one estimator, each only once."""
+
+    def __init__(self) -> None:
+        self.has_kernels = False
+        """Whether any transformer has been replaced so far."""
+        self._steps: dict[tuple[int, str], Step] = {}
+        self._copies: dict[int, Any] = {}
+
+    def compile(self, estimator: Any, method: str = "transform") -> Step:
+        """Return the equivalent of an estimator's method. The estimator must outlive the compiler."""
+        key = id(estimator), method
+        if key not in self._steps:
+            self._steps[key] = self._compile(estimator, method)
+        return self._steps[key]
+
+    def replace_children(self, estimator: Any) -> Any | None:
+        """Return a copy of a meta-estimator whose inner estimators are compiled, or None for any other estimator."""
+        attribute = _CHILDREN.get(type(estimator).__name__, "")
+        if not _is_unmodified(estimator) or getattr(estimator, attribute, None) is None:
+            return None
+        if id(estimator) not in self._copies:
+            replacement = copy(estimator)
+            setattr(replacement, attribute, self._wrap(getattr(estimator, attribute)))
+            if hasattr(estimator, "__sklearn_tags__"):  # the library derives them from all steps for each batch
+                replacement.__sklearn_tags__ = cache(estimator.__sklearn_tags__)
+            self._copies[id(estimator)] = replacement
+        return self._copies[id(estimator)]
+
+    def _wrap(self, child: Any) -> Any:
+        if isinstance(child, list | tuple):
+            return type(child)(map(self._wrap, child))
+        return child if isinstance(child, str) else _CompiledEstimator(child, self)
+
+    def _compile(self, estimator: Any, method: str) -> Step:
+        if estimator is None or isinstance(estimator, str):  # "passthrough"
+            return identity
+        if _is_pipeline(estimator):
+            transformers, last = split_pipeline(estimator)
+            return partial(run_steps, [*map(self.compile, transformers), self.compile(last, method)])
+        step = self._compile_builtin(estimator, method) if _is_unmodified(estimator) else None
+        return step or partial(run_steps, [to_library, getattr(estimator, method)])
+
+    def _compile_builtin(self, estimator: Any, method: str) -> Step | None:
+        kind = type(estimator).__name__
+        if kind == "FrozenEstimator":
+            return self.compile(estimator.estimator, method)
+        if kind.endswith("SearchCV"):
+            return self.compile(estimator.best_estimator_, method)
+        replacement = self.replace_children(estimator)
+        if replacement is not None:
+            convert = to_library if _has_passthrough(estimator) else identity
+            return partial(run_steps, [convert, getattr(replacement, method)])
+        if getattr(estimator, "copy", True) is False:  # other steps may depend on what it writes to its input
+            return None
+        if method != "transform":
+            return _compile_array_call(estimator, method)
+        step = self._compile_transformer(estimator) or _compile_array_call(estimator, method)
+        if step is not None:
+            self.has_kernels = True
+        return step
+
+    def _compile_transformer(self, transformer: Any) -> Step | None:
+        kind = type(transformer).__name__
+        if kind == "FunctionTransformer":
+            return _compile_function(transformer)
+        has_branches = kind == "ColumnTransformer"
+        create_kernel = Selector if isinstance(transformer, SelectorMixin) else _KERNELS.get(kind)
+        if has_branches:
+            create_kernel = partial(ColumnTransformer, compile_step=self.compile)
+        if create_kernel is None:
+            return None
+        try:
+            with warnings.catch_warnings(action="ignore"):  # a kernel calls its step with unknown and missing values
+                kernel = create_kernel(transformer)
+        except Exception as error:  # the library may raise anything, and the other steps still gain
+            logger.info("a %s runs in its library: %s", kind, summarize_error(error))
+            return None
+        return CheckedStep(kind, kernel, transformer.transform, calls_library=has_branches)
+
+
+class _CompiledEstimator:
+    """Takes the place of an estimator within a meta-estimator. Its methods also accept a `Table`."""
+
+    def __init__(self, estimator: Any, compiler: Compiler) -> None:
+        self._estimator = estimator
+        self._read_tags = cache(lambda: estimator.__sklearn_tags__())
+        for name in _METHODS:
+            if hasattr(estimator, name):
+                method: Any = partial(run_steps, [compiler.compile(estimator, name), to_library])
+                method.__name__ = name  # scikit-learn selects the meaning of a result by it
+                setattr(self, name, method)
+
+    def __sklearn_tags__(self) -> Any:
+        return self._read_tags()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._estimator, name)
+
+
+def has_kernels(estimator: Estimator) -> bool:
+    """Return whether any step of a model has a kernel."""
+    call = estimator.predict_frame
+    if not isinstance(call, EstimatorCall):
+        return False
+    compiler = Compiler()
+    compiler.compile(call.model, call.method)
+    return compiler.has_kernels
+
+
+def run_steps(steps: Sequence[Step], features: Any) -> Any:
+    """Pass features through the steps."""
+    for step in steps:
+        features = step(features)
+    return features
+
+
+def split_pipeline(estimator: Any) -> tuple[list[Any], Any]:
+    """Return the steps before a pipeline's last one, and that last one. Any other estimator is its own last step."""
+    if not _is_pipeline(estimator):
+        return [], estimator
+    *steps, last = (step for _, step in estimator.steps)
+    # imbalanced-learn runs its samplers only in training.
+    return [step for step in steps if not hasattr(step, "fit_resample")], last
+
+
+def _is_unmodified(estimator: Any) -> bool:
+    """Return whether an object runs the library's code: it is of no subclass, and no method has been replaced."""
+    return is_from_library(estimator, "sklearn", "imblearn") and vars(estimator).keys().isdisjoint(_METHODS)
+
+
+def _is_pipeline(estimator: Any) -> bool:
+    return type(estimator).__name__ == "Pipeline" and _is_unmodified(estimator)
+
+
+def _has_passthrough(estimator: Any) -> bool:
+    """Return whether a stack or a union also reads its input itself."""
+    branches = dict(getattr(estimator, "transformer_list", ()))
+    return getattr(estimator, "passthrough", False) or "passthrough" in branches.values()
+
+
+def _compile_array_call(estimator: Any, method: str) -> Step | None:
+    """Pass an array to a numeric step that was fitted on a DataFrame."""
+    if not type(estimator).__module__.startswith(_NUMERIC_MODULES) or not hasattr(estimator, "feature_names_in_"):
+        return None
+    kernel = partial(run_steps, [to_matrix, getattr(copy_for_arrays(estimator), method)])
+    return CheckedStep(type(estimator).__name__, kernel, getattr(estimator, method), calls_library=True)
+
+
+def _compile_function(transformer: Any) -> Step | None:
+    """Compile a FunctionTransformer that passes its input through, or applies a function such as `np.log1p`."""
+    function = transformer.func
+    is_elementwise = function is None or isinstance(function, np.ufunc)
+    if not is_elementwise or transformer.validate or transformer.kw_args:
+        return None
+    kernel = identity if function is None else partial(_apply_ufunc, function)
+    return CheckedStep(type(transformer).__name__, kernel, transformer.transform)
+
+
+def _apply_ufunc(function: np.ufunc, features: Any) -> Any:
+    if not isinstance(features, Table):
+        return function(to_matrix(features))
+    if len(features.dtype_classes) > 1:
+        return Table(features.names, list(map(function, features.arrays)))
+    return Table(features.names, function(features.to_matrix()))
