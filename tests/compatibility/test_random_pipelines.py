@@ -15,7 +15,7 @@ from support.seeds import SEED_VARIABLE
 pytestmark = pytest.mark.timeout(900)
 
 VERSIONS = {
-    "oldest": (PYTHON_VERSIONS[0], "scikit-learn==1.3.2,pandas==2.0.3"),
+    "oldest": (PYTHON_VERSIONS[0], "scikit-learn==1.3.2,pandas==2.0.3,scipy==1.11.4"),
     "newest": (PYTHON_VERSIONS[-1], "scikit-learn,pandas"),
 }
 

@@ -2128,8 +2128,9 @@ spec:
                     type: integer
                   hosting:
                     default: PerCell
-                    description: 'Which cells share a worker process. Auto, or its synonym PerCell: only those of a GPU, or
-                      of any device in a cascade. PerDevice: those of a device. Isolated: none.'
+                    description: 'Which cells share a worker process. Auto, or its synonym PerCell: those of a GPU, those
+                      of any device in a cascade, and without a quorum a CPU set''s scikit-learn members, and its Python members
+                      from `save`. PerDevice: those of a device. Isolated: none.'
                     enum:
                     - PerCell
                     - PerDevice
