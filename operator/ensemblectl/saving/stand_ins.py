@@ -26,7 +26,7 @@ def list_replaced_objects(members: Sequence[Model], *, has_proxies: bool) -> lis
     replaced = []
     for model in members:
         # A callable, or the owner of a method, may be the object whose method preprocesses.
-        may_preprocess = model.kind is Kind.CALLABLE
+        may_preprocess = model.kind is Kind.CALLABLE or model.method is not None
         if has_proxies or not may_preprocess:
             replaced.append((model.name, model.original))
         if model.kind is Kind.TORCH:
