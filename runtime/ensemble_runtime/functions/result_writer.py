@@ -20,6 +20,7 @@ from ensemble_runtime.transforms.base import Array, Tensors, TransformError, tak
 from ensemble_runtime.transforms.checks import conform_tensors, has_shape
 from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError, WholeResult
 
+_SCALAR_TYPES: dict[str, type] = {"FP64": float, "INT64": int, "BOOL": bool}
 _REMEDY = "only `:predict` and `/invocations` return that; for tensors, add such a record to `data`, and save again"
 
 
@@ -33,6 +34,7 @@ class ResultWriter:
     def __init__(self, specs: Sequence[ItemSpec], options: FunctionsOptions) -> None:
         self._specs = specs
         self._names = {spec.name for spec in specs}
+        self._scalar_types = {spec.name: _find_scalar_type(spec) for spec in specs}
         self._is_whole_result = is_whole_result(specs)
         self._subject = f"function '{options.last_function}'"
         self._has_names = options.named_results if options.predict else None
@@ -40,6 +42,9 @@ class ResultWriter:
 
     def write_record(self, result: Any, wanted: frozenset[str], *, has_batch_axis: bool = False) -> Tensors:
         """Return the outputs of one record without a batch axis, or else `WHOLE_RESULT` if that is wanted."""
+        scalars = None if has_batch_axis else self._write_scalars(result)
+        if scalars is not None:
+            return scalars
         count = 1 if has_batch_axis else None
         try:
             return take_row(self._write(result, count, may_round=WHOLE_RESULT not in wanted), 0)
@@ -58,6 +63,21 @@ class ResultWriter:
         if self._has_names is False:
             return [dump_json(each).encode() for each in by_record]
         return list(map(_dump_result, by_record))
+
+    def _write_scalars(self, result: Any) -> Tensors | None:
+        """Return the outputs for a dict of the sample's Python scalars, which needs no other check, or else None."""
+        if type(result) is not dict or result.keys() != self._names or self._has_names is False:
+            return None
+        tensors = {}
+        for name, scalar_type in self._scalar_types.items():
+            value = result[name]
+            if type(value) is not scalar_type:
+                return None
+            try:
+                tensors[name] = np.array(value.encode(), object) if scalar_type is str else np.array(value, scalar_type)
+            except (OverflowError, UnicodeError):
+                return None
+        return tensors
 
     def _write(self, result: Any, count: int | None, *, may_round: bool) -> Tensors:
         try:
@@ -86,6 +106,12 @@ class ResultWriter:
                 values = _arrange_values(value, spec, has_batch_axis=count is not None)
                 tensors[spec.name] = _cast_values(values, spec, may_round=may_round)
         return tensors
+
+
+def _find_scalar_type(spec: ItemSpec) -> type | None:
+    if spec.shape or spec.is_json:
+        return None
+    return str if spec.text and spec.is_unpadded else _SCALAR_TYPES.get(spec.datatype)
 
 
 def _dump_result(result: Any) -> WholeResult:

@@ -9,7 +9,7 @@ import numpy as np
 
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout
+from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Value
 from ensemble_runtime.functions.structures import flatten_arguments, serialize
 from ensemble_runtime.functions.values import decode_value, encode_leaves
 from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError, add_batch_axis, take_row
@@ -33,10 +33,19 @@ class RowCodec:
         """`specs` are the inputs of a row, and `classes` those that serialized outputs may have."""
         self._packs_rows = layout.packs_rows
         self._specs = {spec.name: spec for spec in specs}
+        self._row_types = {}
+        """By function: the shape and the dtype of a row, if its result is one array that needs no conversion."""
+        for function in layout.functions:
+            if _is_plain_array(function.arguments) and not layout.packs_rows:
+                spec = self._specs[function.arguments.tensors[0]]
+                self._row_types[function.name] = (spec.shape, np.dtype(spec.numpy))
         self._outputs = {member.member: member.output.allow_classes(classes) for member in layout.members}
 
     def encode_arguments(self, function: FunctionLayout, arguments: Any) -> Tensors:
         """Return the rows for some arguments. They are a copy, because the code may reuse or modify its arrays."""
+        is_batch = type(arguments) is np.ndarray and arguments.ndim > 0
+        if is_batch and self._row_types.get(function.name) == (arguments.shape[1:], arguments.dtype):
+            return {function.arguments.leaves[0].tensor: arguments.copy()}
         try:
             tensors = _encode_arguments(function, arguments)
         except TypeError as error:
@@ -57,11 +66,28 @@ class RowCodec:
             raise UnfitRowsError(error) from error
         return {name: values.copy() if values is tensors[name] else values for name, values in rows.items()}
 
+    def pad_serialized(self, rows: Tensors) -> Tensors:
+        """Round the lengths of serialized arguments up to powers of two, because only equal shapes share a batch."""
+        padded = {}
+        for name, values in rows.items():
+            *counts, length, width = values.shape
+            rounded = min(1 << (length - 1).bit_length(), self._specs[name].max_length)
+            padded[name] = np.zeros((*counts, rounded, width), values.dtype)
+            padded[name][..., :length, :] = values
+        return padded
+
     def decode_output(self, member: MemberLayout, outputs: Tensors, count: int | None = None) -> Any:
         """Return a copy of a member's output for the first `count` rows, or for all."""
         layout = self._outputs[member.member]
         tensors = {name: outputs[format_member_output(name, member.member)][:count] for name in layout.tensors}
         return decode_value(layout, take_row(tensors, 0) if member.wraps_output else tensors)
+
+
+def _is_plain_array(layout: Value) -> bool:
+    if layout.structure.kind != "leaf":
+        return False
+    (leaf,) = layout.leaves
+    return leaf.matrix is None and not leaf.columns
 
 
 def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:

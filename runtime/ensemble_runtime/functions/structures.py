@@ -52,11 +52,12 @@ def find_form(value: object) -> Form | None:
 
 def to_array(value: Any) -> Array:
     """Return an array, a tensor, a list or a scalar as NumPy. Texts are `str` objects."""
-    if find_form(value) is Form.TORCH:
+    form = Form.ARRAY if type(value) is np.ndarray else find_form(value)
+    if form is Form.TORCH:
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) == "torch.bfloat16" else value
         value = value.numpy()
-    values = np.asarray(value.toarray() if find_form(value) is Form.SPARSE else value)
+    values = np.asarray(value.toarray() if form is Form.SPARSE else value)
     if values.dtype.kind == "S":
         values = np.asarray(np.char.decode(values, "utf-8"))
     if values.dtype.kind == "U":

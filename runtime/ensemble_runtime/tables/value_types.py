@@ -164,6 +164,8 @@ def _restore_children(value: Any, value_type: ValueType, place: str, levels: int
     types = value_type.types_by_key
     default = value_type.items or _UNCHANGED
     if isinstance(value, list):
+        if not types and _are_restored_floats(value, default):
+            return list(value)
         items = []
         for index, item in enumerate(value):
             items.append(_restore(item, types.get(str(index), default), f"{place}[{index}]", levels - 1))
@@ -175,6 +177,12 @@ def _restore_children(value: Any, value_type: ValueType, place: str, levels: int
     return mapping
 
 
+def _are_restored_floats(values: list[Any], value_type: ValueType) -> bool:
+    """Return whether `_restore` would change no element. For a series, that loop costs more than small networks."""
+    has_only_floats = value_type.kind == "float" and set(map(type, values)) == {float}
+    return has_only_floats and not math.isnan(sum(values))
+
+
 def _describe_mismatch(place: str, value: Any, expected: str) -> ValueError:
     containers: dict[type, str] = {dict: "an object", list: "an array"}
     found = containers.get(type(value)) or repr(value)[:40]
@@ -182,7 +190,8 @@ def _describe_mismatch(place: str, value: Any, expected: str) -> ValueError:
 
 
 def _to_float(value: Any, _: ValueType) -> Any:
-    return float(value) if type(value) is int else value  # JavaScript writes 2.0 as 2
+    is_exact = type(value) is int and float(value) == value
+    return float(value) if is_exact else value  # JavaScript writes 2.0 as 2
 
 
 def _to_decimal(value: Any, _: ValueType) -> Decimal:

@@ -151,8 +151,8 @@ def test_blend_class_around_three_boosters(tmp_path):
     assert_planned_and_served(report, predict, records)
 
     unseen.to_csv(tmp_path / "new.csv", index=False)
-    invoke("score", report.manifest, tmp_path / "new.csv", "-o", tmp_path / "scores.csv")
-    assert pd.read_csv(tmp_path / "scores.csv").risk.tolist() == allow_rounding([predict(r)["risk"] for r in records])
+    invoke("score", report.manifest, "--data", tmp_path / "new.csv", "--out", tmp_path / "scores")
+    assert pd.read_parquet(tmp_path / "scores").risk.tolist() == allow_rounding([predict(r)["risk"] for r in records])
 
 
 @pytest.mark.slow

@@ -64,6 +64,8 @@ class Routes:
                 arguments = bind_arguments(route.call, args, kwargs)
                 check_leaves(route.member, arguments)
                 rows = self.codec.encode_arguments(route.function, arguments)
+                if route.function.arguments.is_serialized:
+                    rows = self.codec.pad_serialized(rows)
                 count = count_rows(rows)
                 takes_batches = route.call.function not in self._needs_single_rows
                 if count == 1 or (count > 1 and takes_batches):
