@@ -2333,7 +2333,8 @@ spec:
                       - Simulated
                       type: string
                   max:
-                    description: 'Maximum devices per replica. Default: the number of members in a cluster, no limit locally.'
+                    description: 'Maximum devices per replica. Default: no limit locally, and the number of members in a cluster.
+                      There, a replica without GPUs or an `objective` takes at most two, unless its members need more.'
                     maximum: 65536
                     minimum: 1
                     type: integer
@@ -3448,9 +3449,36 @@ spec:
                 maxLength: 1024
                 type: string
               reason:
-                description: Reason of the first unhealthy condition. Absent if all are healthy.
+                description: Reason of the first problem. Absent if there is none.
                 maxLength: 1024
                 type: string
+              problems:
+                description: All that is not as specified, with causes before their effects.
+                maxItems: 32
+                type: array
+                items:
+                  description: One way in which the ensemble is not as specified.
+                  type: object
+                  properties:
+                    reason:
+                      description: Machine-readable cause, in CamelCase.
+                      maxLength: 1024
+                      type: string
+                    message:
+                      description: Details.
+                      maxLength: 32768
+                      type: string
+                    remedy:
+                      description: What to do. Absent if the problem passes or follows from another.
+                      maxLength: 32768
+                      type: string
+                    condition:
+                      description: The type of the condition that shows it, if one does.
+                      maxLength: 1024
+                      type: string
+                  required:
+                  - reason
+                  - message
               matrix:
                 default: []
                 description: 'The allocation matrix: devices and their members.'

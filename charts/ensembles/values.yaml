@@ -95,6 +95,10 @@ watchNamespaces: []
 # within their disruption budgets. SpecPriority: by spec.priority, and victims are deleted; only for tenants who trust each other.
 crossNamespacePreemption: PriorityClass
 
+# The most CPU devices that a replica takes if its ensemble has neither an objective nor devices.max, unless its members need more.
+# 0 means one for each member. Ensembles that were created with 0, or before release 0.8.0, keep that size.
+defaultCpuDevices: 2
+
 # Allow ensembles to run their authors' code: members and preprocessing steps in format Python, and spec.placement.image.
 allowCustomCode: false
 

@@ -127,6 +127,7 @@ def test_role_grants_exactly_the_needed_permissions(
     # for a finished profiling pod, claimed GPUs, suspension, and deleting old revisions. Kubernetes before 1.36 has no
     # DeviceTaintRules.
     rare = {("create", r) for _, r in role} | {
+        ("list", "events"),  # for a pod that does not start
         ("list", "devicetaintrules"),
         ("watch", "devicetaintrules"),
         ("patch", "modelprofiles"),

@@ -119,6 +119,7 @@ def test_pod_leaves_a_node_that_cannot_start_its_container(space: Space, kwok: K
     kwok.crash(pod, 128, "nvidia-container-cli: driver/library version mismatch")
 
     wait_for(lambda: list_serving_nodes(space, "digits") == ["fleet-t4-2"], "a ready pod on the other node")
+    space.wait("digits", "NodesAvoided")
     _, reason, message = space.condition("digits", "NodesAvoided")
     assert reason == "StartError" and "version mismatch" in message
 

@@ -280,7 +280,7 @@ def test_gpu_host_core_is_not_shared(space: Space, operator: Operator, kwok: Kwo
         space.wait("cores")
         operator.idle()
         assert space.condition("cores", "Planned")[:2] == ("False", "DoesNotFit")
-        assert all(pod["spec"].get("nodeName") for pod in space.pods())
+        assert sorted(pod["spec"].get("nodeName", "") for pod in space.pods("cores")) == ["", "life-small"]
         space.clear()
     finally:
         kwok.remove(names)

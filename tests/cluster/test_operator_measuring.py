@@ -62,8 +62,8 @@ def test_missing_profile_is_measured_and_stored(space: Space, operator: Operator
 
 def test_pair_profile_is_measured_stored_and_used(space: Space, operator: Operator, kwok: Kwok) -> None:
     """The recurrent member fits a GPU only with some of its operators on a CPU."""
-    for kind in (A100, "cpu-1"):
-        space.profiles("rnn", device_type=kind, memory_mib=45_000)
+    for kind, memory_mib in ((A100, 45_000), ("cpu-1", 600_000)):
+        space.profiles("rnn", device_type=kind, memory_mib=memory_mib)
     wanted = ensemble("split", space.namespace, {"rnn": 1.0}, devices={"kinds": ["GPU", "CPU"]})
     member = {"partition": {"objective": "Memory", "latencyMs": 50}, "deviceKinds": ["GPU", "CPU"]}
     wanted["spec"]["members"][0] |= member

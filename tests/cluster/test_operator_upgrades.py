@@ -240,6 +240,30 @@ def test_private_ensemble_that_fills_its_node_gets_no_sidecar_on_its_old_runtime
     assert {c["name"] for pod in space.pods() for c in pod["spec"]["initContainers"]} == {"fetch-0"}
 
 
+def test_cpu_ensemble_keeps_its_pod_and_its_size(
+    space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def apply(name: str, **spec: str) -> str:
+        body = ensemble(name, space.namespace, dict.fromkeys("abc", 1.0), devices={"kinds": ["CPU"]}, **spec)
+        for member in body["spec"]["members"]:
+            del member["deviceKinds"]
+        space.plane.admin.apply(body)
+        space.wait(name, "UpToDate")
+        (pod,) = space.pods(name)
+        return pod["spec"]["containers"][0]["resources"]["requests"]["cpu"]
+
+    previous = sources("91e13555")
+    space.profiles(*"abc", device_type="cpu-1", memory_mib=100)
+    with running(space, previous, ROOT / "crds", monkeypatch):
+        assert apply("old") == "3"
+    pods = space.list_pod_uids("old")
+
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        assert apply("new") == "2"
+        assert space.list_pod_uids("old") == pods
+        assert apply("old", restartedAt="1") == "3"
+
+
 def test_trees_keep_their_gpu_until_the_next_rollout(
     space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ _SOURCES = (
     *("ENSEMBLES", "PROFILES", "REVISIONS", "NODES", "SLICES", "PODS", "CLAIMS", "TEMPLATES"),
     *("CONFIG_MAPS", "SERVICES", "BUDGETS", "QUOTAS", "PRIORITY_CLASSES"),
 )
+SUCCEEDED = {"phase": "Succeeded", "containerStatuses": [{"name": "runtime", "state": {"terminated": {"exitCode": 0}}}]}
 _START = datetime(2026, 1, 1, tzinfo=UTC)
 _ROUND_SECONDS = 3.0
 _MAX_ROUNDS = 60
@@ -56,6 +57,10 @@ def is_live(pod: Body) -> bool:
 def is_available(pod: Body) -> bool:
     conditions = pod.get("status", {}).get("conditions", ())
     return is_live(pod) and any((one["type"], one["status"]) == ("Ready", "True") for one in conditions)
+
+
+def is_preflight_pod(pod: Body) -> bool:
+    return pod["metadata"].get("labels", {}).get(labels.COMPONENT) == "preflight"
 
 
 def get_model(pod: Body) -> str:
@@ -126,6 +131,9 @@ class ApiServer:
 
     async def list(self, resource: Resource, *, namespace: str = "", selector: str = "") -> Listing:
         return Listing(tuple(self.list_objects(resource.kind, namespace or None)), self.version)
+
+    async def list_events(self, namespace: str, uid: str) -> tuple[Body, ...]:
+        return tuple(event for event in self.list_objects("Event", namespace) if event["involvedObject"]["uid"] == uid)
 
     async def find_by_name(self, resource: Resource, namespace: str, name: str) -> Body | None:
         return self.objects.get((resource.kind, namespace, name))
@@ -315,13 +323,13 @@ class SimulatedCluster:
     def _count_quota_used(self, namespace: str) -> int:
         if self.dra:
             return sum(key[1] == namespace for key in self._claimed)
-        return len(self.api.list_objects("Pod", namespace))
+        return sum(not is_preflight_pod(pod) for pod in self.api.list_objects("Pod", namespace))
 
     def _has_quota(self, namespace: str) -> bool:
         return namespace not in self.quotas or self._count_quota_used(namespace) < self.quotas[namespace]
 
     def _admit_pod(self, pod: Body) -> None:
-        if not self.dra and not self._has_quota(pod["metadata"]["namespace"]):
+        if not self.dra and not is_preflight_pod(pod) and not self._has_quota(pod["metadata"]["namespace"]):
             raise KubeError("exceeded quota: gpus", 403)
 
     def _update_quotas(self) -> None:
@@ -346,6 +354,9 @@ class SimulatedCluster:
         for pod in self.api.list_objects("Pod"):
             key = get_key(pod)
             if "nodeName" in pod["spec"] or not is_live(pod):
+                continue
+            if is_preflight_pod(pod):
+                self.api.update(pod, {"status": SUCCEEDED})
                 continue
             if self.dra and self._has_quota(key[1]):
                 self._claimed.add(key)

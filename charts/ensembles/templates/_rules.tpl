@@ -45,9 +45,10 @@
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]
   verbs: [list, watch, create, patch, delete]
+# Only an Event shows why a pod cannot mount a volume.
 - apiGroups: [""]
   resources: [events]
-  verbs: [create, patch]
+  verbs: [list, create, patch]
 # Leader election.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]

@@ -63,6 +63,10 @@ spec:
               value: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
             - name: ENSEMBLES_CROSS_NAMESPACE_PREEMPTION
               value: {{ .Values.crossNamespacePreemption | default "PriorityClass" }}
+            {{- if hasKey .Values "defaultCpuDevices" }}
+            - name: ENSEMBLES_DEFAULT_CPU_DEVICES
+              value: {{ .Values.defaultCpuDevices | quote }}
+            {{- end }}
             - name: ENSEMBLES_ALLOW_CUSTOM_CODE
               value: {{ .Values.allowCustomCode | default false | quote }}
             - name: ENSEMBLES_CUSTOM_CODE_NAMESPACES

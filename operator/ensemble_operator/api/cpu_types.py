@@ -34,6 +34,11 @@ def to_generic_type(device_type: str) -> str:
     return _SPECIFIC_TYPE.sub(r"\1", device_type)
 
 
+def get_instruction_set_label(cpu_type: str) -> str | None:
+    """Return the label of the nodes that have a CPU type's instruction set, or None for a generic type."""
+    return _LABELS.get(cpu_type.rpartition("-")[2])
+
+
 def is_cpu_type(device_type: str) -> bool:
     """Return whether a device type is a set of cores, or a pair of two."""
     return device_type.startswith("cpu-")

@@ -141,7 +141,10 @@ class DeviceChoice(Schema):
         None,
         ge=1,
         le=65_536,
-        description="Maximum devices per replica. Default: the number of members in a cluster, no limit locally.",
+        description=(
+            "Maximum devices per replica. Default: no limit locally, and the number of members in a cluster. There, a "
+            "replica without GPUs or an `objective` takes at most two, unless its members need more."
+        ),
     )
     sharing: Sharing | None = Field(
         None,

@@ -1,10 +1,13 @@
-"""Remedies for status conditions, by reason."""
+"""The remedies that follow from a problem's reason alone. The code that finds a problem may give a better one."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 _PULL = "check the image name and the registry, and set a pull Secret in spec.placement.imagePullSecrets"
+QUOTA_REMEDY = "raise the namespace's ResourceQuota, or request less"
+MEMORY_REMEDY = "request less memory in spec.placement.resources, allow smaller batch sizes, or add a larger node"
 _EDIT = "fix the cause; the rollout is retried when the spec changes"
 _LOG = "check the previous container's log: kubectl logs POD --previous"
 
@@ -13,7 +16,7 @@ REMEDIES: Mapping[str, str] = {
     "CustomCodeNotAllowed": "remove the code, or ask for the Helm value customCodeNamespaces or allowCustomCode",
     "RuntimeTooOld": "rebuild the image from the operator's runtime, and name its new tag in spec.placement.image",
     "ProfilingFailed": "fix the cause; profiling is retried with backoff, or immediately when the spec changes",
-    "NoDeviceToMeasureOn": "free a device for a few minutes, or create a ModelProfile",
+    "NoDeviceToMeasureOn": "add a node, free a device for a few minutes, or create a ModelProfile",
     "DoesNotFit": "free devices, add nodes, or relax spec.devices and spec.placement",
     "Preempted": (
         "add devices, or set spec.preemption: LowerPriority and raise spec.priority or, against another namespace, "
@@ -31,6 +34,8 @@ REMEDIES: Mapping[str, str] = {
     "ImagePullBackOff": _PULL,
     "InvalidImageName": "correct spec.placement.image, or else the runtime images in the Helm values",
     "CreateContainerConfigError": "create the missing object in the ensemble's namespace",
+    "FailedMount": "create the missing Secret or volume in the ensemble's namespace, or correct its name in the spec",
+    "ExceededQuota": QUOTA_REMEDY,
     "CrashLoopBackOff": _LOG,
     "Error": _LOG,
     "OOMKilled": "allow smaller batch sizes, or request more memory in spec.placement.resources",
@@ -55,9 +60,27 @@ Each field that a remedy names needs a case in `tests/cluster/test_remedies.py`.
 """
 
 
-def advised(reason: str, message: str) -> str:
-    """Append the reason's remedy, if it has one, to a non-empty message."""
-    remedy = REMEDIES.get(reason)
+def is_quota_error(message: str) -> bool:
+    """Return whether an error of the API server comes from a ResourceQuota."""
+    return "exceeded quota" in message
+
+
+def find_remedy(error: str) -> str:
+    """Return the remedy for the innermost cause that an error of Kubernetes names, or an empty string."""
+    if is_quota_error(error):
+        return QUOTA_REMEDY
+    if "Insufficient memory" in error:
+        return MEMORY_REMEDY
+    if "container fetch-" in error and "OOMKilled" not in error:
+        return "correct the file's URI, or the credentials in its Secret"
+    reasons = [word for word in re.findall(r"\b(\w+)(?=:|;| \(|$)", error) if word in REMEDIES]
+    # The pod of a crash may be gone, and its log with it.
+    return next((REMEDIES[reason] for reason in reversed(reasons) if REMEDIES[reason] != _LOG), "")
+
+
+def advised(reason: str, message: str, remedy: str = "") -> str:
+    """Append a remedy, by default that of the reason, to a non-empty message."""
+    remedy = remedy or REMEDIES.get(reason, "")
     return f"{message}; {remedy}" if message and remedy else message
 
 

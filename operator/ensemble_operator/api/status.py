@@ -15,6 +15,7 @@ Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
 MAX_AVOIDED_NODES = 16
 MAX_ENGINES = 16
+MAX_PROBLEMS = 32
 MAX_IMAGES = 8
 MAX_SCALING_DECISIONS = 5
 IN_PLACE = "InPlace"
@@ -74,6 +75,17 @@ class Condition(Schema):
     observed_generation: int | None = Field(
         None, ge=0, description="Generation that the condition refers to. For Ready, the last one that served."
     )
+
+
+class Problem(Schema):
+    """One way in which the ensemble is not as specified."""
+
+    reason: Text = Field(description="Machine-readable cause, in CamelCase.")
+    message: LongText = Field(description="Details.")
+    remedy: LongText | None = Field(
+        None, description="What to do. Absent if the problem passes or follows from another."
+    )
+    condition: Text | None = Field(None, description="The type of the condition that shows it, if one does.")
 
 
 class PlacedMember(Schema):
@@ -240,7 +252,10 @@ class EnsembleStatus(Schema):
     )
     plan: str | None = Field(None, max_length=64, description="Hash of the plan that is being served.")
     bottleneck: Text | None = Field(None, description="The component that limits throughput.")
-    reason: Text | None = Field(None, description="Reason of the first unhealthy condition. Absent if all are healthy.")
+    reason: Text | None = Field(None, description="Reason of the first problem. Absent if there is none.")
+    problems: tuple[Problem, ...] | None = Field(
+        None, max_length=MAX_PROBLEMS, description="All that is not as specified, with causes before their effects."
+    )
     matrix: tuple[MatrixRow, ...] = Field(
         (), max_length=4096, description="The allocation matrix: devices and their members."
     )

@@ -114,7 +114,12 @@ class ChangeApplier:
 
     async def _remove_capacity(self, batch: _Batch, budget: DeletionBudget) -> None:
         """Delete pods. The rollout counts on the earlier writes, so after a failure only broken pods are deleted."""
-        has_failed = any(resource is not BUDGETS for resource, _ in batch.result.unwritten)
+        for pod in batch.changes.preflight.dry_run:
+            await self._write(
+                batch, (PODS, pod["metadata"]["name"]), "dry run", partial(self._writer.check_admission, pod)
+            )
+        unwritten = batch.result.unwritten - {(PODS, name) for name in batch.changes.pending_pods}
+        has_failed = any(resource is not BUDGETS for resource, _ in unwritten)
         deleted = await self._delete_pods(batch, budget, only_broken=has_failed)
         if not has_failed:
             # A deleted pod keeps its label. As a terminating endpoint, it lets load balancers drain its connections.
@@ -176,7 +181,7 @@ class ChangeApplier:
             await self._writer.apply(body)
 
         error = await self._write(batch, (PODS, name), "create", create)
-        if error is not None:
+        if error is not None and name in batch.changes.steps.create:
             result.creation_error = error
 
     def _lacks_dependency(self, batch: _Batch, pod: Object) -> bool:

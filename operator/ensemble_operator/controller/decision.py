@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from pydantic import ValidationError
 
@@ -64,7 +64,7 @@ class NodeFault:
     """The reason why an ensemble's next pods try a node last."""
 
     reason: FaultReason | None
-    """Set if the node is the likely cause. The status then names it, and no ensemble's optional move lands there."""
+    """Set if the node is the likely cause. The ensemble then tries it after the other avoided nodes."""
     message: str
     pod_revision: PodRevision = field(default=PodRevision(""))
     """The revision of the last pod with the fault. A profiling pod has none."""
@@ -76,6 +76,14 @@ class NodeFault:
     """The UIDs of the pods with the fault that still exist."""
     pods_to_replace: frozenset[str] = frozenset()
     """Those that still serve, and are to get a successor on other devices."""
+    has_worked_elsewhere: bool = False
+    """Whether a pod like the failed one has become ready on another node."""
+
+    @property
+    def blame(self) -> FaultReason | None:
+        """The reason, unless the spec could be the cause. The status names such a node, and optional moves skip it."""
+        is_about_device = self.reason in (FaultReason.DEVICE_FAILURE, FaultReason.SLOW_REPLICA)
+        return self.reason if is_about_device or self.has_worked_elsewhere else None
 
     @property
     def is_failure(self) -> bool:
@@ -204,6 +212,10 @@ class MissingProfile:
     """For transforms, whether only tainted GPU nodes can run the profiling pod."""
     is_essential: bool = False
     """Whether the member has no profile on any other available device type either."""
+    failure: str | None = None
+    """The reason and the message of its latest error, even while a retry runs."""
+    is_stalled: bool = False
+    """Whether its retries have kept failing."""
     must_leave: bool = False
     """Whether its pod is stuck, and is to be deleted so that the next one can preempt."""
 
@@ -348,6 +360,7 @@ class Blocker:
 
     reason: BlockReason
     message: str
+    remedy: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,8 +401,17 @@ class ProfilingDecision:
     """Profiles that planning does not wait for: those of the candidate, or else estimated ones and fusion costs."""
     estimated: tuple[str, ...] = ()
     """The members for which the profile of their previous model stands in."""
+    obstacle: Shortfall | None = None
+    """Set if no node admits a profiling pod."""
     quota_note: str = ""
     """A clause about the namespace's quota, if that leaves no device for a profiling pod."""
+
+
+class Shortfall(NamedTuple):
+    """The reason why devices cannot be used, and the user's action that changes it."""
+
+    message: str
+    remedy: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,6 +428,7 @@ class Shortage:
     """Replicas without a plan whose remaining pods are kept."""
     taken: frozenset[tuple[str, str]] = frozenset()
     """Node and name of the devices that stranded replicas must release: reassigned, or not the planned type."""
+    remedy: str = ""
     awaits_move: bool = False
     """Whether a replica of another ensemble is moving, and then leaves its devices to this one."""
 
@@ -436,11 +459,17 @@ class PlacementDecision:
     warm_nodes: frozenset[str] = frozenset()
     """At zero replicas, the nodes on which it last served."""
     notices: tuple[Notice, ...] = ()
+    pending: Mapping[int, Plan] = field(default_factory=dict)
+    """The replicas that neither serve nor fit a node. Each gets a Pending pod, for which no rollout waits."""
+    skipped_gpus: Shortfall | None = None
+    """The reason why an ensemble that runs on CPU cannot use some of the cluster's GPUs."""
+    size_note: str | None = None
+    """Set if the default limit of CPU devices decides the size of the replicas."""
 
     @property
     def suspect_nodes(self) -> dict[str, FaultReason]:
         """The nodes that are the likely cause of their fault, in the order of their names."""
-        return {node: fault.reason for node, fault in sorted(self.node_faults.items()) if fault.reason is not None}
+        return {node: fault.blame for node, fault in sorted(self.node_faults.items()) if fault.blame is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -469,6 +498,8 @@ class Decision:
     placement: PlacementDecision = field(default_factory=PlacementDecision)
     shortage: Shortage = Shortage()
     scaling: ScalingDecision = ScalingDecision()
+    has_modest_default: bool = False
+    """See `MODEST_DEFAULT_ANNOTATION`."""
 
     @property
     def is_accepted(self) -> bool:

@@ -71,6 +71,7 @@ async def run(settings: Settings) -> None:
         settings.platforms,
         settings.model_cache_claim,
         trust_spec_priority=settings.cross_namespace_preemption == "SpecPriority",
+        default_cpu_devices=settings.default_cpu_devices,
         policy=TenantPolicy.from_settings(settings),
         gpu_images=tuple(settings.gpu_images),
     )

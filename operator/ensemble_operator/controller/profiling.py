@@ -21,13 +21,21 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import KubeError
-from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord, is_pull_error
+from ensemble_operator.controller.kube.records import (
+    URI,
+    EnsembleRecord,
+    ManagedPod,
+    ProfileRecord,
+    find_error_line,
+    is_pull_error,
+)
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
 from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, apply_runtime
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.profiles import model_profile_name
 from ensemble_operator.inventory.node import NodeRecord
+from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
@@ -260,7 +268,8 @@ class ProfilingManager:
             profiles = ()
         is_background = wanted is not None and wanted[1].known
         if not profiles:
-            (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
+            record_failure = self._postpone if is_background else self.backoff.record_failure
+            record_failure(pod_key, _describe_failure(pod, message), now)
             return []
         if is_background and not _has_succeeded(pod):  # the rest of the profile is requested again
             self._postpone(pod_key, "the pod ended before the profile was complete", now)
@@ -361,6 +370,15 @@ def _get_final_message(pod: ManagedPod) -> str:
     return pod.ended.message
 
 
+def _describe_failure(pod: ManagedPod, message: str) -> str:
+    """Return the error of a pod whose final message has no results, without the log lines around it."""
+    if pod.problem is not None and pod.reason == "OOMKilled":
+        return pod.problem
+    lines = message.splitlines()
+    error = find_error_line(lines)
+    return message if error is None else message[message.rindex(error) :]
+
+
 def _build_objects(request: ProfilingRequest, missing: MissingProfile, settings: PodSettings) -> list[Object]:
     """Build the pod that measures a missing profile, and the objects that it needs."""
     if request.runtime is not None:
@@ -445,7 +463,7 @@ def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
         held = labels.parse_devices(pod.annotations, pod.node)
     except ValueError:
         return False
-    if any(device.awaits for device in held):
+    if is_unscheduled(held) or any(device.awaits for device in held):
         return False  # the pod waits for a scale-up
     node_name = pod.node or next((device.node for device in held), "")
     if not node_name:

@@ -110,6 +110,12 @@ class Settings(BaseModel):
         20, gt=0, le=600, description="Planning time limit per cycle; the best plans so far are then used."
     )
     max_pod_changes: int = Field(100, ge=1, le=100_000, description="Maximum number of pods that one cycle deletes.")
+    default_cpu_devices: int = Field(
+        2,
+        ge=0,
+        le=65_536,
+        description="CPU devices of a new ensemble without an objective or `devices.max`; 0 is one for each member.",
+    )
     cross_namespace_preemption: Literal["PriorityClass", "SpecPriority"] = Field(
         "PriorityClass",
         description=(

@@ -11,8 +11,6 @@ from ensemble_operator.inventory.node import InventorySource, Node
 from ensemble_runtime.config import DeviceKind, core_count
 
 _MEMORY_GRANULARITY = 64 * 2**20
-_MAX_RESERVED_BYTES = 4 * 2**30
-"""The cap on the memory that a node reserves for processes other than cells. Small nodes reserve a quarter."""
 MILLIS = 1000
 GPU_MILLIS = 500
 """Millicores per GPU in a pod without CPU devices, and for a pod that has only simulated devices."""
@@ -20,14 +18,9 @@ GPU_EXCLUSIVE_MILLIS = 1000
 """Millicores per GPU in a pod with CPU devices, whose cores are exclusive and therefore whole."""
 
 
-def compute_memory_per_core(node: Node) -> int:
-    """Return the memory that comes with each core. It is a share of allocatable memory, so it is independent of usage.
-
-    Some memory is reserved for pod overhead. Otherwise a node's last core could never be allocated.
-    """
-    cores = node.cpu_millis // MILLIS
-    shared = node.memory_bytes - min(node.memory_bytes // 4, _MAX_RESERVED_BYTES)
-    return shared // cores // _MEMORY_GRANULARITY * _MEMORY_GRANULARITY if cores else 0
+def get_memory_ceiling(node: Node) -> int:
+    """Return the `memory_bytes` of a node's CPU devices. They share its memory, so only their pod books any."""
+    return node.memory_bytes // _MEMORY_GRANULARITY * _MEMORY_GRANULARITY
 
 
 def compute_pod_millis(cores: int, gpus: int) -> int:
@@ -45,7 +38,6 @@ def build_cpu_devices(
     cores_per_device: int,
     *,
     free_millis: int | None = None,
-    free_bytes: int | None = None,
     held: Collection[str] = (),
     limit: int | None = None,
 ) -> tuple[Device, ...]:
@@ -53,15 +45,13 @@ def build_cpu_devices(
 
     Args:
         free_millis: The millicores available for all devices. The default is what other pods leave.
-        free_bytes: The memory available for all devices. The default is what other pods leave.
         held: Names that are in use, which the new devices avoid.
     """
-    memory = compute_memory_per_core(node) * cores_per_device
+    memory = get_memory_ceiling(node)
     millis = node.cpu_free_millis if free_millis is None else free_millis
-    size = node.memory_free_bytes if free_bytes is None else free_bytes
     if memory <= 0:
         return ()
-    count = max(0, min(millis // (MILLIS * cores_per_device), size // memory))
+    count = max(0, millis // (MILLIS * cores_per_device))
     count = count if limit is None else min(count, limit)
     kept = set(held)
     named = assign_slot_names("cpu", count + len(kept), kept, first=node.first_slot)

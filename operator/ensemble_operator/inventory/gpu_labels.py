@@ -17,6 +17,8 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import device_type
 
 GPU = "nvidia.com/gpu"
+MISSING_LABELS = "GPU model and memory labels are missing"
+LABELS_REMEDY = "install GPU feature discovery, or use a static inventory"
 _MIG = "nvidia.com/mig-"
 _SHARED = "nvidia.com/gpu.shared"
 _GKE_STRATEGY = "cloud.google.com/gke-gpu-sharing-strategy"
@@ -59,7 +61,7 @@ def offer_labelled_gpus(
         elif strategy is not None and taken.get(resource):
             reason = f"shared by {strategy} with other workloads, so the free GPU memory is unknown"
         if reason is None and (not product or memory <= 0):
-            reason = "GPU model and memory labels are missing; install GPU feature discovery, or use a static inventory"
+            reason = f"{MISSING_LABELS}; {LABELS_REMEDY}"
         if reason is None and (usable := compute_usable_bytes(memory, reserve_bytes)) <= 0:
             reason = f"the reserve of {reserve_bytes // _MIB} MiB leaves nothing of {memory // _MIB} MiB"
         if reason is not None:

@@ -22,9 +22,6 @@ DOWNLOAD_CONTAINER = "fetch-updates"
 """The prefix of the sidecars that download private files."""
 UPLOAD_CONTAINER = "upload-predictions"
 """The name of the sidecar that uploads the prediction log."""
-_POD_OVERHEAD_BYTES = 2**30
-"""The minimum memory that is planned for each pod in addition to that of its cores."""
-
 MANAGED_BY = "app.kubernetes.io/managed-by"
 SHARED_GPU = "ensembles.dev/shared-gpu"
 """The label of a ResourceClaim that several of our pods use."""
@@ -55,6 +52,7 @@ class PodUsage:
     """Whether our pod's node and GPU requests agree with its device annotation."""
     shares: bool = False
     """Whether our pod has only a share of the GPU that it holds."""
+    share_name: str = ""
 
     def as_foreign(self) -> PodUsage | None:
         """Return the usage without trusting the device annotation, or None if the pod is unscheduled."""
@@ -70,7 +68,7 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     devices = _parse_device_annotation(metadata)
     if devices is None and not node:
         return None
-    requests = _compute_pod_requests(spec)
+    requests = compute_pod_requests(spec)
     holds = None if devices is None else tuple(_resolve_slot(device, node) for device in devices)
     tenants = {d["tenant"] for d in devices or ()} - {None}
     return PodUsage(
@@ -86,6 +84,7 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
         nominated=not node and bool(status.get("nominatedNodeName")),
         consistent=_is_consistent(devices or (), spec, requests) and tenants <= {metadata.get("namespace")},
         shares=bool(tenants),
+        share_name=devices[0]["shareName"] if devices else "",
     )
 
 
@@ -112,7 +111,7 @@ def _is_consistent(devices: Iterable[Mapping[str, Any]], spec: Mapping[str, Any]
 def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
     """Return the millicores and bytes that admission added to one of our pods, for example for a sidecar."""
     spec = pod.get("spec") or {}
-    total, own = _compute_pod_requests(spec), _get_runtime_requests(spec)
+    total, own = compute_pod_requests(spec), _get_runtime_requests(spec)
     for container in spec.get("initContainers") or ():
         if container["name"].startswith((UPLOAD_CONTAINER, DOWNLOAD_CONTAINER)):
             own += _parse_container_requests(container)
@@ -146,6 +145,7 @@ def _parse_device_annotation(metadata: Mapping[str, Any]) -> list[Mapping[str, A
                 "name": str(d["name"]),
                 "tenant": d["share"]["ensemble"].partition("/")[0] if "share" in d else None,
                 "memoryBytes": int(d.get("memoryBytes", 0)),
+                "shareName": str(d["share"].get("name", "")) if "share" in d else "",
                 "cores": core_count(d.get("type", "cpu-1")) if d.get("kind") == "CPU" else 0,
             }
             for d in json.loads((metadata.get("annotations") or {})[DEVICES])
@@ -157,15 +157,16 @@ def _parse_device_annotation(metadata: Mapping[str, Any]) -> list[Mapping[str, A
 def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
     """Return the requests of the main container, or those of the whole pod if it has none."""
     found = next((_parse_container_requests(c) for c in spec.get("containers") or () if c["name"] == CONTAINER), None)
-    return Counter(_compute_pod_requests(spec)) if found is None else found
+    return Counter(compute_pod_requests(spec)) if found is None else found
 
 
 def _compute_excess_requests(devices: list[Mapping[str, Any]], requests: Mapping[str, int]) -> dict[str, int]:
-    """Return the resources that a pod requests beyond the amounts planned for its devices and overhead."""
+    """Return the resources that a pod requests beyond the amounts that are booked with its devices."""
     cores = sum(d["cores"] for d in devices)
     millis = compute_pod_millis(cores, sum(d.get("kind") == "GPU" for d in devices))
-    planned = _POD_OVERHEAD_BYTES + sum(d["memoryBytes"] for d in devices if d.get("kind") == "CPU")
-    more = {"cpu": requests.get("cpu", 0) - millis, "memory": requests.get("memory", 0) - planned}
+    more = {"cpu": requests.get("cpu", 0) - millis}
+    if not any(device.get("kind") in ("GPU", "CPU") for device in devices):
+        more["memory"] = requests.get("memory", 0)  # the memory of other pods is booked with their devices
     for resource, count in select_gpu_requests(requests).items():
         more[resource] = count - sum(not d.get("driver") and is_slot(d["name"], resource) for d in devices)
     return {name: amount for name, amount in more.items() if amount > 0}
@@ -189,25 +190,34 @@ def _find_unhealthy_slots(holds: Iterable[tuple[str, str]], status: Mapping[str,
     return tuple(found)
 
 
-def _compute_pod_requests(spec: Mapping[str, Any]) -> dict[str, int]:
+def compute_quota_usage(spec: Mapping[str, Any]) -> dict[str, int]:
+    """Return what a ResourceQuota counts for a pod, by names such as `limits.memory`."""
+    usage = {}
+    for kind in ("requests", "limits"):
+        for resource, amount in compute_pod_requests(spec, kind).items():
+            usage[f"{kind}.{resource}"] = amount
+    return usage
+
+
+def compute_pod_requests(spec: Mapping[str, Any], kind: str = "requests") -> dict[str, int]:
     """Compute a pod's effective requests as the scheduler does: sidecars add up, and init containers run in turn."""
     sidecars: Counter[str] = Counter()
     peak: Counter[str] = Counter()
     for container in spec.get("initContainers") or ():
-        own = _parse_container_requests(container)
+        own = _parse_container_requests(container, kind)
         if container.get("restartPolicy") == "Always":
             sidecars += own
             peak |= sidecars
         else:
             peak |= sidecars + own
-    together = sum((_parse_container_requests(container) for container in spec.get("containers") or ()), sidecars)
-    whole_pod = parse_resource_list(((spec.get("resources") or {}).get("requests")) or {})
+    together = sum((_parse_container_requests(container, kind) for container in spec.get("containers") or ()), sidecars)
+    whole_pod = parse_resource_list(((spec.get("resources") or {}).get(kind)) or {})
     total = dict(peak | together) | whole_pod
     return dict(Counter(total) + Counter(parse_resource_list(spec.get("overhead") or {})))
 
 
-def _parse_container_requests(container: Mapping[str, Any]) -> Counter[str]:
-    return Counter(parse_resource_list((container.get("resources") or {}).get("requests") or {}))
+def _parse_container_requests(container: Mapping[str, Any], kind: str = "requests") -> Counter[str]:
+    return Counter(parse_resource_list((container.get("resources") or {}).get(kind) or {}))
 
 
 @dataclass(frozen=True, slots=True)

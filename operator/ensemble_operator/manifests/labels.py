@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.inventory.device import Device, GpuShare
+from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.serving import MAX_TRANSFORM_WORKERS
 from ensemble_runtime.config.updates import Update
@@ -52,6 +53,7 @@ _MAX_UPDATE_LENGTH = 128 * 1024
 
 HEAD, REMOTE = "head", "shard"
 SERVING, PROFILER = "shard", "profiler"
+PREFLIGHT = "preflight"
 
 Labels = dict[str, str]
 Cell = tuple[Device, str, int]
@@ -86,8 +88,12 @@ def format_selector(labels: Mapping[str, str]) -> str:
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
 
 
-def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels:
+def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell], *, is_pinned: bool = True) -> Labels:
     """Return the annotations that record a pod's devices and cells."""
+    if not is_pinned:
+        # Every release moves the devices that await a node to the one on which their pod is scheduled.
+        devices = [replace(device, node=ANY_NODE, awaits=(("kubernetes.io/os", "linux"),)) for device in devices]
+        cells = [(replace(device, node=ANY_NODE), member, size) for device, member, size in cells]
     held = [
         {
             "name": d.whole.name,
@@ -231,7 +237,7 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
                 uuid=d["uuid"],
                 source=str(d["source"]),
                 driver=d.get("driver"),
-                awaits=() if node else tuple(sorted((d.get("awaits") or {}).items())),
+                awaits=() if node or d["node"] == ANY_NODE else tuple(sorted((d.get("awaits") or {}).items())),
                 slots=int(d.get("slots", 0)),
             )
             for d in listed

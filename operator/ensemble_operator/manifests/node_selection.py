@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from itertools import product
 
+from ensemble_operator.api.cpu_types import get_instruction_set_label
 from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.static import SPOT_LABELS
+from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import DeviceKind
 
@@ -38,6 +40,7 @@ def build_node_selection(
     else:
         requirements = [
             _avoid_shared_gpus(devices),
+            _select_instruction_set(devices[0]),
             _avoid_spot_nodes(placement),
             _select_spot_nodes(placement),
             _select_platforms(platforms),
@@ -55,6 +58,16 @@ def build_node_selection(
     if affinity:
         fields["affinity"] = {"nodeAffinity": affinity}
     return fields
+
+
+def spread_replicas(spec: Object, sibling_labels: Mapping[str, str]) -> None:
+    """Make an unpinned pod prefer the zones and the nodes that have the fewest of its siblings."""
+    preferences = []
+    for key in ("topology.kubernetes.io/zone", "kubernetes.io/hostname"):
+        term = {"topologyKey": key, "labelSelector": {"matchLabels": dict(sibling_labels)}}
+        preferences.append({"weight": 100, "podAffinityTerm": term})
+    affinity = spec.setdefault("affinity", {})
+    affinity["podAntiAffinity"] = {"preferredDuringSchedulingIgnoredDuringExecution": preferences}
 
 
 def build_tolerations(placement: Placement, *, on_gpu_nodes: bool) -> list[Object]:
@@ -85,6 +98,14 @@ def _pin_to_node(node: str, devices: Sequence[Device]) -> Terms:
     type_labels = sorted({label for device in devices for label in device.type_labels})
     expressions = [_build_expression(key, "In", value) for key, value in type_labels]
     return [{"matchFields": [_build_expression("metadata.name", "In", node)], "matchExpressions": expressions}]
+
+
+def _select_instruction_set(device: Device) -> Terms:
+    """Require what the plan was profiled on, unless no node has capacity. Autoscalers do not know these labels."""
+    label = get_instruction_set_label(device.type)
+    if label is None or device.node == ANY_NODE:
+        return []
+    return [{"matchExpressions": [_build_expression(label, "In", "true")]}]
 
 
 def _select_platforms(platforms: Sequence[str]) -> Terms:

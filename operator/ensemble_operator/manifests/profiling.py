@@ -6,11 +6,13 @@ import json
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 
+from ensemble_operator.api.cpu_types import is_cpu_type
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
+from ensemble_operator.inventory.unpinned import get_pinned_node
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.objects import (
@@ -84,6 +86,8 @@ DEADLINE_SECONDS = 3600
 """The time limit of a pod. Points measured before it expires are kept."""
 GPU_PROFILER_BYTES = GPU_CELL_BYTES + TORCH_BYTES
 """The host memory that a pod requests for profiling on a GPU."""
+CPU_PROFILER_BYTES = 1024 * MIB
+"""The memory that a pod requests for profiling on a CPU device."""
 FIRST_RELEASE_WITH_SAMPLES = 7
 """Earlier runtimes reject a profiling request with `verification`."""
 _SHARED_MEMORY_BYTES = 64 * MIB
@@ -133,7 +137,7 @@ def build_profiling_objects(
     fetches = model_volumes.plan_fetch_steps(files if is_private else [], unpinned=True)
     options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
     workload = Workload(
-        node=device.node,
+        node=get_pinned_node([device]),
         devices=[device],
         resources=_compute_device_resources(device, settings.rules)
         if second is None
@@ -151,7 +155,7 @@ def build_profiling_objects(
     template = build_pod(workload, ensemble.spec.placement, settings)
     template.spec.update(restartPolicy="Never", activeDeadlineSeconds=DEADLINE_SECONDS)
     devices = [device] if second is None else [device, second]
-    annotations = labels.annotate_devices(devices, [])
+    annotations = labels.annotate_devices(devices, [], is_pinned=workload.node is not None)
     annotations[labels.ROW_BYTES] = str(ensemble.spec.row_bytes)
     metadata = owner.metadata(name, common_labels, annotations)
 
@@ -293,11 +297,18 @@ def _dump_device_slot(device: Device) -> Object:
     return dump_without_defaults(slot)
 
 
+def compute_profiler_bytes(device_types: Iterable[str]) -> int:
+    """Return the memory that a pod requests for profiling on these devices, unless the spec or a quota changes it."""
+    return sum(CPU_PROFILER_BYTES if is_cpu_type(name) else GPU_PROFILER_BYTES for name in device_types)
+
+
 def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resources:
-    """Request the device. A CPU device gets all of its memory that the quota allows, since the need is unknown."""
+    """Request the device. The pod finds out how much memory the model needs, so it sets no limit of its own."""
     if device.kind is DeviceKind.CPU:
-        most = max(_MIN_MEMORY_BYTES, min(device.memory_bytes, rules.most.get(MEMORY, device.memory_bytes)))
-        return Resources(1000 * count_cores(device), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True)
+        most = max(_MIN_MEMORY_BYTES, min(CPU_PROFILER_BYTES, rules.most.get(MEMORY, CPU_PROFILER_BYTES)))
+        return Resources(
+            1000 * count_cores(device), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True, memory_limited=False
+        )
     gpus = ((get_resource_name(device), 1),) if device.driver is None else ()
     return Resources(GPU_MILLIS, GPU_PROFILER_BYTES, _SHARED_MEMORY_BYTES, gpus, False, memory_limited=False)
 
@@ -312,4 +323,5 @@ def _compute_pair_resources(device: Device, second: Device, rules: ResourceLimit
         shared_memory_bytes=_SHARED_MEMORY_BYTES,
         gpus=first.gpus,
         exclusive=True,
+        memory_limited=False,
     )

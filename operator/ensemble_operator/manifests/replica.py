@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.inventory.node import parse_quantity
+from ensemble_operator.inventory.unpinned import is_unpinned
+from ensemble_operator.inventory.usage import compute_pod_requests
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.download_sidecar import add_download_sidecars, select_download_secrets
 from ensemble_operator.manifests.exposure import mount_serving_secrets
+from ensemble_operator.manifests.node_selection import spread_replicas
 from ensemble_operator.manifests.objects import (
     Object,
     Owner,
@@ -90,6 +94,7 @@ def build_replica_objects(
     def name_pod(part: PodPlan) -> str:
         return make_pod_name(owner.name, hash_replica(plan, pod_revision, collisions), copy, part.index)
 
+    has_own_node = not is_unpinned(plan.devices)
     objects = []
     for part, config in build_pod_configs(ensemble, plan, digests, name_pod):
         fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(ensemble, part, digests, plan))
@@ -108,9 +113,8 @@ def build_replica_objects(
         has_torch = _has_torch(image, ensemble.spec, settings)
         resources = compute_resources(part, plan, config, torch=has_torch)
         spare = _compute_update_bytes(ensemble.spec, part, plan, settings.rules, resources.memory_bytes)
-        is_simulated = part.of(DeviceKind.SIMULATED) == part.devices
         workload = Workload(
-            node=None if is_simulated else part.node,
+            node=_choose_node(part, plan),
             devices=part.devices,
             resources=replace(resources, memory_bytes=resources.memory_bytes + spare),
             image=image,
@@ -125,6 +129,8 @@ def build_replica_objects(
         spec = template.spec
         add_serving_settings(spec, config.serving)
         add_update_volume(spec)
+        if not has_own_node:
+            spread_replicas(spec, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
         download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release, is_head=part.head)
         add_download_sidecars(spec, download_secrets, settings)
         if part.head:
@@ -149,7 +155,7 @@ def build_replica_objects(
         limit = parse_quantity(spec["containers"][0]["resources"]["limits"][MEMORY])
         model_bytes = sum(get_cell_bytes(cell, plan) for cell in part.cells)
         annotations = {
-            **labels.annotate_devices(part.devices, part.cells),
+            **labels.annotate_devices(part.devices, part.cells, is_pinned=has_own_node),
             **labels.annotate_stage_ratios(cascade.reached if cascade else ()),
             **labels.annotate_transform_cores(_get_transform_cores(part, plan)),
             labels.MODEL_BYTES: str(max(0, limit - resources.memory_bytes + model_bytes + SLACK_BYTES)),
@@ -160,6 +166,11 @@ def build_replica_objects(
         metadata = owner.metadata(name, pod_labels, annotations)
         objects.append(template.to_pod(metadata))
     return objects
+
+
+def _choose_node(part: PodPlan, plan: Plan) -> str | None:
+    is_simulated = part.of(DeviceKind.SIMULATED) == part.devices
+    return None if is_simulated or is_unpinned(plan.devices) else part.node
 
 
 def _annotate_version(version: Version, runtime_release: int) -> labels.Labels:
@@ -176,18 +187,20 @@ def _get_transform_cores(part: PodPlan, plan: Plan) -> labels.TransformCores | N
     return labels.TransformCores(transform.cores, transform.stage.seconds, len(plan.devices))
 
 
-def compute_gpu_pod_memory(ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str]) -> dict[str, int]:
-    """Return the bytes of host memory that a replica's GPU pods request, by node.
+def compute_pod_memory(
+    ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str], settings: PodSettings
+) -> dict[str, int]:
+    """Render a replica's pods, and return the bytes of host memory that they request, by node.
 
     Raises:
         EnsembleError: The plan cannot be rendered as pods.
     """
-    stated = ensemble.spec.placement.resources.requests.get("memory")
-    return {
-        part.node: parse_quantity(stated) if stated else compute_resources(part, plan, config, torch=True).memory_bytes
-        for part, config in build_pod_configs(ensemble, plan, digests)
-        if part.of(DeviceKind.GPU)
-    }
+    objects = build_replica_objects(ensemble, "", 0, plan, digests, settings)
+    pods = [body for body in objects if body["kind"] == "Pod"]
+    sizes: Counter[str] = Counter()
+    for part, pod in zip(split_plan_by_pod(plan), pods, strict=True):
+        sizes[part.node] += compute_pod_requests(pod["spec"]).get(MEMORY, 0)
+    return dict(sizes)
 
 
 def build_pod_configs(
@@ -222,7 +235,7 @@ def _compute_update_bytes(spec: EnsembleSpec, part: PodPlan, plan: Plan, limits:
     # Models that come with fitted transforms or with stored samples are usually retrained together.
     has_transform_files = any(transform.files for transform in spec.transforms or ())
     is_replaced_whole = has_transform_files or spec.verification is not None
-    spare = compute_spare_bytes(part, plan, is_replaced_whole=is_replaced_whole)
+    spare = compute_spare_bytes(part, plan, needed, is_replaced_whole=is_replaced_whole)
     allowed = min(limits.most.get(MEMORY, math.inf), limits.hard.get(MEMORY, math.inf) / max(1, spec.replicas))
     return spare if needed + spare <= allowed else 0
 

@@ -28,6 +28,10 @@ class ResourceLimits:
     """The maximum ratio of limit to request."""
     hard: Mapping[str, int] = field(default_factory=dict)
     """The whole quota, including the used part."""
+    least: Mapping[str, int] = field(default_factory=dict)
+    """The minimum that a container must request."""
+    left: Mapping[str, int] = field(default_factory=dict)
+    """The remaining quota by its full name, such as `limits.memory`. It is negative if the quota is exceeded."""
 
     def limit(self, resource: str, request: int) -> int:
         """Return a limit that the namespace allows and that leaves headroom above the request."""
@@ -41,11 +45,15 @@ def merge_limits(rules: Iterable[ResourceLimits]) -> ResourceLimits:
     most: dict[str, int] = {}
     ratio: dict[str, float] = {}
     hard: dict[str, int] = {}
+    least: dict[str, int] = {}
+    left: dict[str, int] = {}
     for one in found:
+        least |= {name: max(value, least.get(name, value)) for name, value in one.least.items()}
+        left |= {name: min(value, left.get(name, value)) for name, value in one.left.items()}
         hard |= {name: min(value, hard.get(name, value)) for name, value in one.hard.items()}
         most |= {name: min(value, most.get(name, value)) for name, value in one.most.items()}
         ratio |= {name: min(value, ratio.get(name, value)) for name, value in one.ratio.items()}
-    return ResourceLimits(frozenset().union(*(one.limited for one in found)), most, ratio, hard)
+    return ResourceLimits(frozenset().union(*(one.limited for one in found)), most, ratio, hard, least, left)
 
 
 def parse_limit_range(body: Mapping[str, Any]) -> ResourceLimits:
@@ -55,7 +63,8 @@ def parse_limit_range(body: Mapping[str, Any]) -> ResourceLimits:
         if item.get("type") in ("Container", "Pod"):
             ratio = {name: float(value) for name, value in (item.get("maxLimitRequestRatio") or {}).items()}
             limited = frozenset(item.get("default") or ()) | frozenset(item.get("max") or ())
-            found.append(ResourceLimits(limited, parse_resource_list(item.get("max") or {}), ratio))
+            least = parse_resource_list(item.get("min") or {})
+            found.append(ResourceLimits(limited, parse_resource_list(item.get("max") or {}), ratio, least=least))
     return merge_limits(found)
 
 
@@ -74,4 +83,6 @@ def parse_quota(body: Mapping[str, Any]) -> ResourceLimits:
                 parse_resource_list({resource: amount})[resource] for amount in (value, used.get(name, "0"))
             )
             found.append(ResourceLimits(most={resource: max(0, total - spent)}, hard={resource: total}))
+            full_name = name if name.startswith("limits.") else f"requests.{resource}"
+            found.append(ResourceLimits(left={full_name: total - spent}))
     return merge_limits(found)

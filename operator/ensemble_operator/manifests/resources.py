@@ -78,6 +78,8 @@ CONTEXT_BYTES = 512 * MIB
 NO_LIMITS = ResourceLimits()
 _MIN_LIMIT_BYTES = 64 * MIB
 """The smallest limit of a cell on a shared GPU. torch allocates in blocks of up to 20 MiB."""
+MAX_NODE_FRACTION = 0.75
+"""The part of a node's memory that a pod can expect to be free of DaemonSets."""
 _GROWTH = 1.25
 """The size of a retrained model, relative to the previous one, that a pod has spare memory for."""
 _BUFFERED_BODIES = 2
@@ -195,8 +197,8 @@ def _compute_transform_requests(plan: Plan) -> tuple[int, int]:
     return MILLIS * transform.cores, transform.stage.compute_memory(transform.workers)
 
 
-def compute_spare_bytes(part: PodPlan, plan: Plan, *, is_replaced_whole: bool) -> int:
-    """Return the host memory for a second copy of a pod's largest member, within the memory of its CPU devices.
+def compute_spare_bytes(part: PodPlan, plan: Plan, pod_bytes: int, *, is_replaced_whole: bool) -> int:
+    """Return the host memory for a second copy of a pod's largest member, as far as its node has it.
 
     With `is_replaced_whole`, it is for all members and the transform workers.
     A pod with GPUs needs none: it requests host memory for their weights, and uses that only while it loads them.
@@ -207,7 +209,7 @@ def compute_spare_bytes(part: PodPlan, plan: Plan, *, is_replaced_whole: bool) -
     groups = {name: group for group in plan.problem.folded for name in group}
     for cell in part.cells:
         sizes[groups.get(cell[1], cell[1])] += get_host_bytes(cell, plan)
-    unused = sum(device.memory_bytes for device in part.devices) - sizes.total()
+    unused = int(MAX_NODE_FRACTION * part.devices[0].memory_bytes) - pod_bytes
     needed = sizes.total() + compute_worker_set_bytes(part, plan) if is_replaced_whole else max(sizes.values())
     return max(0, min(_round_up_to_mib(int(_GROWTH * needed)), unused // MIB * MIB))
 

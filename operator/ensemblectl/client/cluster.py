@@ -115,6 +115,18 @@ class Cluster:
         """List the Deployments of all namespaces that match a label selector."""
         return self._list("/apis/apps/v1/deployments", selector)
 
+    def operator_leases(self) -> list[KubeObject]:
+        """Return the Leases of the operators that cover the namespace, or none if the user may not read them all."""
+        root = "/apis/coordination.k8s.io/v1"
+        paths = {"ensemble-operator-cluster": root, "ensemble-operator": f"{root}/namespaces/{self.namespace}"}
+        leases = []
+        try:
+            for name, path in paths.items():
+                leases += self._request("GET", f"{path}/leases", {"fieldSelector": f"metadata.name={name}"})["items"]
+        except ServerRefusedError:
+            return []
+        return leases
+
     def job(self, name: str) -> KubeObject:
         """Return a Job, or an empty mapping if it does not exist."""
         return dict(self._request("GET", f"{self._jobs}/{name}", optional=True))

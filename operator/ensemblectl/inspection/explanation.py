@@ -14,8 +14,7 @@ from pydantic import ValidationError
 from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.api.remedies import REMEDIES, unadvised
-from ensemble_operator.inventory.cpu import compute_memory_per_core
+from ensemble_operator.inventory.cpu import get_memory_ceiling
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
@@ -24,15 +23,12 @@ from ensemble_operator.planner import Plan, Problem, given_plan, with_pairs
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, ManifestError
-from ensemblectl.client.cluster import Cluster, KubeObject, get_status, is_stale
+from ensemblectl.client.cluster import Cluster, KubeObject, get_status
 from ensemblectl.inspection.devices import read_inventory
+from ensemblectl.inspection.problems import describe_problem, read_problems
 
 Cells = dict[tuple[str, str, str], int]
 _URI_ANNOTATION = "ensembles.dev/uri"
-_HEALTHY_STATUS = {"Degraded": "False", "Progressing": "False", "Suspended": "False", "Contested": "False"}
-"""Status of these conditions in a healthy ensemble; all other conditions are then True."""
-_SUMMARY_CONDITIONS = ("UpToDate", "Reconciling", "Stalled")
-"""Conditions that only summarize the others."""
 
 
 @dataclass(frozen=True)
@@ -54,15 +50,9 @@ def explain_ensemble(cluster: Cluster, name: str) -> EnsembleExplanation:
     """
     (body,) = cluster.ensembles(name)
     status = get_status(body)
-    reasons = ["the operator has not observed the current spec yet"] if is_stale(body) else []
-    remedies = []
-    for condition in filter(_is_problem, status.get("conditions") or ()):
-        reason = condition["reason"]
-        message = unadvised(reason, condition.get("message", ""))
-        reasons.append(f"{condition['type']} is {condition['status']}, {reason}: {message}")
-        if reason in REMEDIES:
-            remedies.append(REMEDIES[reason])
-
+    problems = read_problems(cluster, body)
+    reasons = [describe_problem(problem, body) for problem in problems]
+    remedies = [problem.remedy for problem in problems if problem.remedy]
     plans: dict[int, Plan] = {}
     pods = cluster.pods(f"{labels.ENSEMBLE}={name},app.kubernetes.io/component={labels.SERVING}")
     for replica, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
@@ -76,11 +66,6 @@ def explain_ensemble(cluster: Cluster, name: str) -> EnsembleExplanation:
     if not plans and not reasons:
         reasons.append("the ensemble has no pods")
     return EnsembleExplanation(body, reasons, list(dict.fromkeys(remedies)), plans)
-
-
-def _is_problem(condition: Mapping[str, str]) -> bool:
-    kind = condition["type"]
-    return kind not in _SUMMARY_CONDITIONS and condition["status"] != _HEALTHY_STATUS.get(kind, "True")
 
 
 def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...], Cells, tuple[float, ...]]]:
@@ -135,7 +120,7 @@ def _read_status_matrix(cluster: Cluster, body: KubeObject) -> tuple[Problem, Ce
             raise ManifestError(f"the plan uses node {row['node']}, which does not exist; wait for a new plan")
         known = {device.name: device for device in node.devices}
         if cores is not None:
-            memory = compute_memory_per_core(node) * int(cores[1])
+            memory = get_memory_ceiling(node)
             devices.append(Device(row["device"], node.name, DeviceKind.CPU, row["type"], memory))
         elif row["device"] in known:
             devices.append(known[row["device"]])

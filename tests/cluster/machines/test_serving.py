@@ -19,6 +19,7 @@ from support.testbed.chart import Chart
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
 from support.testbed.models import CLASSIFIERS, COLUMNS, member
+from support.testbed.processes import wait_for
 from support.testbed.served import Served
 
 pytestmark = pytest.mark.timeout(600)  # the first test brings the cluster up
@@ -98,6 +99,38 @@ def test_members_come_from_a_volume(machines: Machines, served: Callable[..., Se
         digits.apply(members=[member("pvc://models", one) for one in CLASSIFIERS[:2]])
         digits.wait()
         assert digits.right(ROWS, digits.predict(ROWS))
+
+
+@pytest.mark.slow
+def test_preflight_keeps_the_only_pod_until_an_edit_can_start(
+    machines: Machines, served: Callable[..., Served]
+) -> None:
+    digits = served("checked", 2, rollout={"maxSurge": 0, "maxUnavailable": 1, "inPlace": False})
+    members = [member("pvc://models", one) for one in CLASSIFIERS[:2]]
+
+    def wait_for_cause(text: str) -> None:
+        wait_for(lambda: text in digits.space.condition(digits.name, "Degraded")[2], text)
+
+    with digits.claim_models(machines):
+        digits.apply(members=members)
+        digits.wait("UpToDate")
+        (old,) = digits.space.list_pod_uids(digits.name)
+
+        digits.apply(members=[member("pvc://models/typo", one) for one in CLASSIFIERS[:2]])
+        wait_for_cause("No such file")
+        digits.apply(members=members, serving={"apiKeys": {"secretName": "keys"}})
+        wait_for_cause('secret "keys" not found')
+        assert old in digits.space.list_pod_uids(digits.name)
+
+        machines.plane.kubectl(
+            "create",
+            "secret",
+            "generic",
+            "keys",
+            "--from-literal=alice=correct-horse",
+            namespace=digits.space.namespace,
+        )
+        digits.wait("UpToDate")
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.planner.latency import prediction
 from ensemble_operator.planner.search.goals import latency
 from support.fleet.hardware import BATCH_SIZE, GPU, GPU_TYPES, SMALL, GpuType, Machine, Model
-from support.fleet.nodes import Nodes, count_gpus, is_serving_pod
+from support.fleet.nodes import Nodes, count_gpus, get_amount, is_serving_pod
 from support.fleet.traffic import Traffic, compute_capacity
 from support.memory_cluster import InProcessScheduler
 from support.sample_objects import Body, ensemble
@@ -97,6 +97,8 @@ class Fleet:
         """The ensembles whose load arrives on one connection, which changes its pod every 30 seconds."""
         self.quotas: dict[str, int] = {}
         """The GPUs that a namespace may use."""
+        self.host_quotas: dict[str, dict[str, int]] = {}
+        """The millicores and bytes that a namespace may request."""
         self.dropped: dict[str, float] = {}
         """The rows per second that were dropped in the last round, by ensemble."""
         self.after_round: Callable[[], None] = lambda: None
@@ -132,14 +134,41 @@ class Fleet:
             {"kind": "ResourceQuota", "metadata": metadata, "spec": {"hard": {f"requests.{GPU}": str(gpus)}}}
         )
 
-    def count_quota_left(self, name: str) -> float:
+    def set_host_quota(self, name: str, **amounts: int) -> None:
+        """Limit the requests of `cpu` in millicores, or of `memory` in bytes."""
+        self.host_quotas[name] = amounts
+        self._update_host_quotas()
+
+    def has_host_quota(self, name: str, **amounts: int) -> bool:
+        limits = self.host_quotas.get(name, {}).items()
+        return all(amounts[resource] <= max(0, limit - self.sum_requests(name, resource)) for resource, limit in limits)
+
+    def sum_requests(self, name: str, resource: str) -> int:
         pods = self.api.list_objects("Pod", name)
-        running = [pod for pod in pods if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed")]
-        return self.quotas.get(name, math.inf) - sum(map(count_gpus, running))
+        running = (pod for pod in pods if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed"))
+        return sum(get_amount(pod, resource) for pod in running)
+
+    def _update_host_quotas(self) -> None:
+        for name, amounts in self.host_quotas.items():
+            hard = {}
+            used = {}
+            for resource, amount in amounts.items():
+                unit = "m" if resource == "cpu" else ""
+                hard[f"requests.{resource}"] = f"{amount}{unit}"
+                used[f"requests.{resource}"] = f"{self.sum_requests(name, resource)}{unit}"
+            empty = {"kind": "ResourceQuota", "metadata": {"namespace": name, "name": "host"}}
+            stored = self.api.objects.get(get_key(empty), empty)
+            self.api.store(stored | {"spec": {"hard": hard}, "status": {"used": used}})
+
+    def count_quota_left(self, name: str) -> float:
+        return self.quotas.get(name, math.inf) - self.sum_requests(name, GPU)
 
     def _admit_pod(self, pod: Body) -> None:
         if count_gpus(pod) > max(0, self.count_quota_left(pod["metadata"]["namespace"])):
             raise KubeError("exceeded quota: gpus", 403)
+        amounts = {resource: get_amount(pod, resource) for resource in ("cpu", "memory")}
+        if not self.has_host_quota(pod["metadata"]["namespace"], **amounts):
+            raise KubeError("exceeded quota: host", 403)
 
     def add_node(self, name: str, gpu: GpuType | None = None, count: int = 1, **fields: Any) -> Machine:
         machine = self.nodes.machines[name] = Machine(name, gpu, count, **fields)
@@ -283,6 +312,7 @@ class Fleet:
     async def _run_round(self, seconds: float) -> None:
         await self._reconcile()
         self.nodes.step()
+        self._update_host_quotas()
         self._serve_requests(seconds)
         self.api.seconds += seconds
         await self._autoscaler.step(None)

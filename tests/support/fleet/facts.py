@@ -23,7 +23,8 @@ def list_planned_slots(decision: Decision) -> list[Slot]:
 
 
 def list_pod_slots(pod: Body) -> list[Slot]:
-    return [(device.node, device.name) for device in labels.parse_devices(pod["metadata"].get("annotations", {}))]
+    devices = labels.parse_devices(pod["metadata"].get("annotations", {}), pod["spec"].get("nodeName", ""))
+    return [(device.node, device.name) for device in devices]
 
 
 class Facts:

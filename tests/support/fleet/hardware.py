@@ -77,6 +77,7 @@ class Machine:
     slowdowns: dict[int, float] = field(default_factory=dict)
     """By GPU index, the factor by which it is slower than its type."""
     is_cordoned: bool = False
+    memory_mib: int = 256 * 1024
 
     @property
     def gpus(self) -> int:
@@ -87,7 +88,7 @@ class Machine:
 
     def build_node(self) -> Body:
         labels = dict(self.labels)
-        allocatable = {"cpu": str(self.cores), "memory": "256Gi"}
+        allocatable = {"cpu": str(self.cores), "memory": f"{self.memory_mib}Mi"}
         if self.gpu is not None:
             labels |= {f"{GPU}.product": self.gpu.name, f"{GPU}.memory": str(self.gpu.memory_mib)}
             allocatable[GPU] = str(self.count)

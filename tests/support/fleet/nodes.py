@@ -11,7 +11,7 @@ from ensemble_operator.manifests import labels
 from ensemble_runtime.util.termination_message import pack
 from support.fleet.hardware import BATCH_SIZE, GPU, Failure, Machine, Model
 from support.sample_objects import Body
-from support.simulated_cluster import ApiServer, get_image, get_key, is_available, is_live
+from support.simulated_cluster import SUCCEEDED, ApiServer, get_image, get_key, is_available, is_live, is_preflight_pod
 
 START_SECONDS = 10.0
 """The time for a container to become ready, to fail, or to profile."""
@@ -22,6 +22,13 @@ MISTYPED_IMAGE = "mistyped"
 """No registry has this image."""
 HANGING_IMAGE = "hangs"
 """A serving container with this image never becomes ready."""
+MISSING_SECRET = "missing"
+"""No namespace has this Secret."""
+MISSING_FILE = "no-such-file"
+"""No store has a file with this in its URI."""
+EXPIRED_SECRET = "expired"
+"""The store rejects the key in this Secret."""
+_OOM_KILLED = {"exitCode": 137, "reason": "OOMKilled"}
 _OUT_OF_MEMORY = 70
 _EXITS = {
     Failure.CUDA: {"exitCode": 69, "message": "CUDA cannot be initialized"},
@@ -29,6 +36,7 @@ _EXITS = {
     Failure.CRASH: {"exitCode": 139, "reason": "Error"},
     Failure.HANG: {"exitCode": 139, "reason": "Error"},
 }
+_MIN_SERVING_BYTES = 256 * 2**20
 _TERMINATION_SECONDS = 5.0
 
 
@@ -43,6 +51,7 @@ class Container:
     """When its state next changes."""
     failures: int = 0
     has_image: bool = False
+    memory_bytes: int = 0
 
     @property
     def is_on_broken_machine(self) -> bool:
@@ -68,12 +77,29 @@ def _get_requests(pod: Body) -> tuple[int, int]:
     return int(requests.get(GPU, 0)), parse_quantity(requests.get("cpu", 0), per=1000)
 
 
+def get_amount(pod: Body, resource: str, kind: str = "requests") -> int:
+    """Return the millicores, bytes or GPUs of a pod's main container."""
+    amounts = pod["spec"]["containers"][0]["resources"].get(kind, {})
+    return parse_quantity(amounts.get(resource, 0), per=1000 if resource == "cpu" else 1)
+
+
+def _list_node_rules(pod: Body, kind: str) -> list[Body]:
+    affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
+    terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", ())
+    return [rule for term in terms for rule in term.get(kind, ())]
+
+
+def is_pinned(pod: Body) -> bool:
+    return bool(_list_node_rules(pod, "matchFields"))
+
+
 def _selects(pod: Body, machine: Machine) -> bool:
     if not pod["spec"].get("nodeSelector", {}).items() <= machine.labels.items():
         return False
-    affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
-    terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", ())
-    return all(machine.name in rule["values"] for term in terms for rule in term.get("matchFields", ()))
+    features = {rule["key"] for rule in _list_node_rules(pod, "matchExpressions") if "cpuid" in rule["key"]}
+    return features <= machine.labels.keys() and all(
+        machine.name in rule["values"] for rule in _list_node_rules(pod, "matchFields")
+    )
 
 
 def _find_failure(pod: Body, container: Container) -> Failure | None:
@@ -82,6 +108,21 @@ def _find_failure(pod: Body, container: Container) -> Failure | None:
     if is_serving_pod(pod) and CRASHING_IMAGE in get_image(pod):
         return Failure.CUDA
     return Failure.HANG if is_serving_pod(pod) and HANGING_IMAGE in get_image(pod) else None
+
+
+def _find_fetch_error(fetch: Body, config_map: Body | None) -> Body | None:
+    """Return the status of an init container that cannot download its files, or None."""
+    secrets = [source["secretRef"]["name"] for source in fetch.get("envFrom", ())]
+    if MISSING_SECRET in secrets:
+        return {
+            "state": {
+                "waiting": {"reason": "CreateContainerConfigError", "message": f'secret "{MISSING_SECRET}" not found'}
+            }
+        }
+    if EXPIRED_SECRET not in secrets and MISSING_FILE not in str(config_map):
+        return None
+    ended = {"exitCode": 66, "message": f"ensemble-runtime: the store returned {403 if secrets else 404}"}
+    return {"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": ended}}
 
 
 def is_good_image(image: str) -> bool:
@@ -136,16 +177,31 @@ class Nodes:
     def schedule(self, pod: Body) -> None:
         """Bind a pod to the first machine that has its resources, or else mark it as unschedulable."""
         gpus, millis = _get_requests(pod)
+        memory = get_amount(pod, "memory")
         for machine in self.machines.values():
             free_gpus = self.list_free_gpus(machine)
-            free_millis = 1000 * machine.cores - sum(container.millis for container in self._list_containers(machine))
-            if _selects(pod, machine) and not machine.is_cordoned and gpus <= len(free_gpus) and millis <= free_millis:
-                self._bind(pod, Container(machine, free_gpus[:gpus], millis, self._api.seconds + START_SECONDS))
+            if self._admits(machine, pod) and gpus <= len(free_gpus) and self.has_capacity(machine, millis, memory):
+                due = self._api.seconds + START_SECONDS
+                self._bind(pod, Container(machine, free_gpus[:gpus], millis, due, memory_bytes=memory))
                 return
         unschedulable = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
         self._api.update(pod, {"status": {"phase": "Pending", "conditions": [unschedulable]}})
         if "priorityClassName" in pod["spec"]:
             self._preempt_other_workloads(pod)
+
+    def has_capacity(self, machine: Machine, millis: int, memory_bytes: int) -> bool:
+        allocatable = self._api.objects["Node", "", machine.name]["status"]["allocatable"]
+        for container in self._list_containers(machine):
+            millis += container.millis
+            memory_bytes += container.memory_bytes
+        return millis <= parse_quantity(allocatable["cpu"], per=1000) and memory_bytes <= parse_quantity(
+            allocatable["memory"]
+        )
+
+    def _admits(self, machine: Machine, pod: Body) -> bool:
+        taints = {taint["key"] for taint in self._api.objects["Node", "", machine.name]["spec"].get("taints", ())}
+        tolerated = {toleration.get("key") for toleration in pod["spec"].get("tolerations", ())}
+        return _selects(pod, machine) and not machine.is_cordoned and taints <= tolerated
 
     def _preempt_other_workloads(self, pod: Body) -> None:
         """Remove the pods of other workloads, which have no priority, if that frees the GPUs for a pod."""
@@ -175,7 +231,9 @@ class Nodes:
             self.remove_pod(pod)
 
     def _run(self, pod: Body, container: Container) -> None:
-        if not (is_profiler(pod) or is_serving_pod(pod)):
+        if "labels" not in pod["metadata"]:  # another workload
+            return
+        if pod["status"]["phase"] == "Pending" and not self._initialize(pod, container):
             return
         failure = _find_failure(pod, container)
         container.has_image |= not (self.is_registry_down or MISTYPED_IMAGE in get_image(pod))
@@ -185,14 +243,37 @@ class Nodes:
             self._wait(pod, container, "CreateContainerError")
         elif is_profiler(pod):
             self._profile(pod, container, failure)
+        elif is_preflight_pod(pod) and failure is not Failure.HOOK:
+            self._api.update(pod, {"status": SUCCEEDED})
+            del self.containers[pod["metadata"]["uid"]]
         elif failure is Failure.HANG:
             self._hang(pod, container)
         elif failure is not None:
-            self._crash(pod, container, failure)
+            self._crash(pod, container, _EXITS.get(failure, _EXITS[Failure.HOOK]))
+        elif get_amount(pod, "memory", "limits") < _MIN_SERVING_BYTES:
+            self._crash(pod, container, _OOM_KILLED)
         elif not self._has_ready_shards(pod):
             self._set_running(pod, container, is_ready=False)
         else:
             self._set_running(pod, container, is_ready=True)
+
+    def _initialize(self, pod: Body, container: Container) -> bool:
+        """Mount a pod's Secrets and run its init containers. Return whether that has succeeded."""
+        metadata = pod["metadata"]
+        volumes = pod["spec"]["volumes"]
+        if any(volume.get("secret", {}).get("secretName") == MISSING_SECRET for volume in volumes):
+            message = f'MountVolume.SetUp failed for volume "api-keys" : secret "{MISSING_SECRET}" not found'
+            event = {"kind": "Event", "type": "Warning", "reason": "FailedMount", "message": message}
+            self._api.store(event | {"metadata": metadata, "involvedObject": metadata})
+            self._back_off(container)
+            return False
+        config_map = self._api.objects.get(("ConfigMap", metadata["namespace"], volumes[0]["configMap"]["name"]))
+        for fetch in pod["spec"].get("initContainers", ()):
+            if (status := _find_fetch_error(fetch, config_map)) is not None:
+                self._api.update(pod, {"status": {"initContainerStatuses": [{"name": fetch["name"], **status}]}})
+                self._back_off(container)
+                return False
+        return True
 
     def _set_running(self, pod: Body, container: Container, *, is_ready: bool) -> None:
         running = {"name": "runtime", "started": True, "restartCount": container.failures, "state": {"running": {}}}
@@ -230,12 +311,12 @@ class Nodes:
     def _build_ready(self, status: str) -> Body:
         return {"type": "Ready", "status": status, "lastTransitionTime": self._api.now.isoformat()}
 
-    def _crash(self, pod: Body, container: Container, failure: Failure) -> None:
+    def _crash(self, pod: Body, container: Container, ended: Body) -> None:
         waiting = {
             "name": "runtime",
             "restartCount": container.failures,
             "state": {"waiting": {"reason": "CrashLoopBackOff"}},
-            "lastState": {"terminated": _EXITS.get(failure, _EXITS[Failure.HOOK])},
+            "lastState": {"terminated": ended},
         }
         status: Body = {"phase": "Running", "containerStatuses": [waiting]}
         if is_available(pod):
@@ -250,6 +331,8 @@ class Nodes:
         gpu = container.machine.gpu if container.gpus else None
         if failure is not None:
             ended = _EXITS.get(failure, _EXITS[Failure.HOOK])
+        elif gpu is None and 0 < get_amount(pod, "memory", "limits") < model.memory_mib * 2**20:
+            ended = _OOM_KILLED
         elif gpu is not None and model.memory_mib > gpu.memory_mib:
             ended = {"exitCode": _OUT_OF_MEMORY, "message": "out of memory"}
         else:

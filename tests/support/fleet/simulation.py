@@ -17,8 +17,8 @@ from typing import Any
 
 from threadpoolctl import threadpool_limits
 
-from ensemble_operator.manifests import labels
 from support.fleet.cluster import Fleet, simulate_fleet
+from support.fleet.facts import list_pod_slots
 from support.fleet.hardware import A100, GPU_TYPES, L4, LARGE, SMALL, T4, Failure, Machine, Model
 from support.fleet.invariants import InvariantError, Invariants
 from support.fleet.nodes import (
@@ -30,7 +30,8 @@ from support.fleet.nodes import (
     is_profiler,
     is_serving_pod,
 )
-from support.simulated_cluster import is_live
+from support.fleet.ordinary import OrdinaryHistory
+from support.simulated_cluster import is_live, is_preflight_pod
 
 _STEPS = 16
 _MAX_NODES, _MAX_ENSEMBLES = 7, 5
@@ -258,7 +259,7 @@ class History:
     def _is_any_pod_changing(self) -> bool:
         """Return whether a pod has yet to start, fail twice or terminate. Long rounds would use up its deadline."""
         pods = self._fleet.api.list_objects("Pod")
-        own = [pod for pod in pods if is_serving_pod(pod) or is_profiler(pod)]
+        own = [pod for pod in pods if is_serving_pod(pod) or is_profiler(pod) or is_preflight_pod(pod)]
         return any(map(self._fleet.nodes.is_starting, own)) or not all(map(is_live, own))
 
     def _list_healthy_pods(self) -> set[str]:
@@ -266,7 +267,7 @@ class History:
         pods = [pod for pod in self._fleet.api.list_objects("Pod") if is_serving_pod(pod)]
         broken_nodes = {name for name, machine in self._fleet.nodes.machines.items() if machine.is_broken}
         for pod in pods:
-            if any(device.node in broken_nodes for device in labels.parse_devices(pod["metadata"]["annotations"])):
+            if any(node in broken_nodes for node, _ in list_pod_slots(pod)):
                 self._broken_sets.add(get_pod_set(pod))
         healthy = {pod["metadata"]["uid"] for pod in pods if get_pod_set(pod) not in self._broken_sets}
         return healthy | {name for _, name in self._broken_sets}
@@ -283,14 +284,17 @@ class _ErrorLog(logging.Handler):
         self.violations.append(InvariantError("unexpected error", self.format(record)))
 
 
-def simulate(seed: int, log: Callable[[str], None] = lambda line: None) -> list[InvariantError]:
+def simulate(
+    seed: int, log: Callable[[str], None] = lambda line: None, *, is_ordinary: bool = False
+) -> list[InvariantError]:
     """Run the history of a seed, and return its violations."""
     errors = _ErrorLog()
     operator_logger = logging.getLogger("ensemble_operator")
     operator_logger.addHandler(errors)
     try:
         with simulate_fleet() as fleet:
-            return History(fleet, seed, log).run() + errors.violations
+            history = OrdinaryHistory if is_ordinary else History
+            return history(fleet, seed, log).run() + errors.violations
     finally:
         operator_logger.removeHandler(errors)
 
@@ -301,6 +305,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=sys.maxsize, help="stop after this many seeds")
     parser.add_argument("--seconds", type=float, default=60.0, help="stop after this time")
     parser.add_argument("--verbose", action="store_true", help="print the steps and the operator's log")
+    parser.add_argument("--ordinary", action="store_true", help="simulate small nodes, quotas and mistaken edits")
     options = parser.parse_args()
     threadpool_limits(1)  # as in the operator; on a busy machine, BLAS threads make planning many times slower
     if options.verbose:
@@ -311,7 +316,7 @@ def main() -> int:
     count = 0
     while count < options.seeds and time.monotonic() < deadline:
         seed = options.first_seed + count
-        violations = simulate(seed, print) if options.verbose else simulate(seed)
+        violations = simulate(seed, print if options.verbose else lambda line: None, is_ordinary=options.ordinary)
         for violation in {violation.invariant: violation for violation in reversed(violations)}.values():
             failures[violation.invariant] += 1
             print(f"seed {seed}: {violation}", flush=True)

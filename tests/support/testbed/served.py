@@ -62,7 +62,7 @@ class Served:
 
     def on(self, node: str) -> dict[str, Any]:
         """Its pod on a node."""
-        (pod,) = (pod for pod in self.pods() if pod["spec"]["nodeName"] == node)
+        (pod,) = (pod for pod in self.pods() if pod["spec"].get("nodeName") == node)
         return pod
 
     def has(self, copies: int) -> None:

@@ -25,12 +25,16 @@ class FakeCluster:
     ensemble: dict[str, Any]
     pod_objects: list[dict[str, Any]]
     profile_objects: list[dict[str, Any]]
+    leases: tuple[dict[str, Any], ...] = ()
 
     def ensembles(self, name: str) -> list[dict[str, Any]]:
         return [self.ensemble]
 
     def pods(self, selector: str) -> list[dict[str, Any]]:
         return self.pod_objects
+
+    def operator_leases(self) -> list[dict[str, Any]]:
+        return list(self.leases)
 
     def profiles(self) -> list[dict[str, Any]]:
         return self.profile_objects
@@ -83,3 +87,25 @@ def test_cascade_is_explained_with_stage_ratios_from_pods(capsys: pytest.Capture
         profile["spec"]["points"][0]["seconds"] = 5e-5
     show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.TABLE)
     assert "1 gateway can read about 30,000 rows/s; set serving.gateways to 3" in capsys.readouterr().out
+
+
+BLOCKED = {"type": "Progressing", "status": "False", "reason": "UpgradeBlocked", "message": "no spare device"}
+SKIPPED = {"reason": "GpusSkipped", "message": "it runs on CPU", "remedy": "set kinds: [CPU]"}
+EXPIRED = {"spec": {"holderIdentity": "operator-0", "renewTime": "2020-01-01T00:00:00.000000Z"}}
+
+
+@pytest.mark.parametrize(
+    ("status", "leases", "remedy"),
+    [
+        pytest.param({"observedGeneration": None}, (), "check that the operator runs", id="never observed"),
+        pytest.param({}, (EXPIRED,), "check that the operator runs", id="the operator has stopped"),
+        pytest.param({"problems": [SKIPPED]}, (), "set kinds: [CPU]", id="a problem without a condition"),
+        pytest.param({"conditions": [BLOCKED]}, (), "free devices", id="an older operator"),
+    ],
+)
+def test_problem_gets_its_remedy_and_no_all_clear(capsys, status, leases, remedy) -> None:
+    body = {"metadata": {"name": "e", "generation": 1}, "status": {"observedGeneration": 1} | status}
+
+    show_explanation(FakeCluster(body, [], [], leases), "e", OutputFormat.TABLE)
+
+    assert remedy in capsys.readouterr().out.rpartition("What to do")[2]

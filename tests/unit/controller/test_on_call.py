@@ -23,6 +23,7 @@ from support.simulated_cluster import (
     get_key,
     get_model,
     is_available,
+    is_preflight_pod,
 )
 
 WEB = "web"
@@ -232,12 +233,13 @@ def test_rollout_that_has_run_out_of_capacity_can_be_aborted(deploy):
 
 def test_change_whose_pods_are_not_admitted_is_rolled_back_at_the_deadline(deploy):
     def admit(pod):
-        if get_model(pod) == OTHER:
+        if not is_preflight_pod(pod) and get_model(pod) == OTHER:
             raise KubeError("denied by a policy", 403)
 
     cluster = deploy(1, rollout=REPLACE_PODS)
     cluster.api.admit_pod = admit
     apply(cluster, model=OTHER)
+    assert list_models(cluster) == [GOOD], "the dry run has kept the only pod"
     assert get_state(cluster, "Degraded") == ("True", "ApiError")
     cluster.api.seconds += 901
     cluster.run_until_quiet()

@@ -133,9 +133,9 @@ def test_free_cores_exclude_foreign_requests(bodies: Any) -> None:
     devices = build_cpu_devices(node, 2)
     assert [d.name for d in devices] == [f"cpu{i}" for i in range(5)]  # 10.9 cores of 15.9
     assert all((d.type, count_cores(d), d.uuid, d.cores) == ("cpu-2", 2, None, ()) for d in devices)
-    assert sum(d.memory_bytes for d in devices) <= 56 * 2**30
+    assert {d.memory_bytes for d in devices} == {node.memory_bytes}
     assert [d.name for d in build_cpu_devices(node, 2, held={"cpu1", "gpu0"}, limit=2)] == ["cpu0", "cpu2"]
-    assert len(build_cpu_devices(node, 1, free_bytes=0)) == 0
+    assert len(build_cpu_devices(node, 1, free_millis=0)) == 0
 
 
 AMOUNTS = st.integers(0, 9)

@@ -63,7 +63,7 @@ def test_limit_is_set_if_namespace_requires_one(rules: ResourceLimits, cpu_limit
 
 
 def test_profiling_memory_respects_quota() -> None:
-    assert measuring(cpu("cpu0"))["requests"]["memory"] == "8Gi"
-    small = [limit_range(max={"memory": "2Gi"}), quota({"requests.memory": "6Gi"}, {"requests.memory": "5Gi"})]
+    assert measuring(cpu("cpu0")) == {"requests": {"cpu": "2", "memory": "1Gi"}, "limits": {"cpu": "2"}}
+    small = [limit_range(max={"memory": "2Gi"}), quota({"requests.memory": "6Gi"}, {"requests.memory": "5376Mi"})]
     assert measuring(cpu("cpu0"), small[0])["limits"]["memory"] == "2Gi"
-    assert measuring(cpu("cpu0"), *small)["requests"] == {"cpu": "2", "memory": "1Gi"}
+    assert measuring(cpu("cpu0"), *small)["requests"] == {"cpu": "2", "memory": "768Mi"}

@@ -17,7 +17,7 @@ import aiohttp
 from kubernetes.aio.client import ApiClient, Configuration
 from kubernetes.aio.config import load_incluster_config, load_kube_config
 
-from ensemble_operator.controller.kube.resources import BY_KIND, LEASES, PODS, Resource
+from ensemble_operator.controller.kube.resources import BY_KIND, EVENTS, LEASES, PODS, Resource
 from ensemble_operator.manifests.labels import MANAGER
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.logs import redact_passwords
@@ -116,6 +116,12 @@ class KubeClient:
         """Return the objects with this name, by default in all namespaces."""
         query = {"fieldSelector": f"metadata.name={name}"}
         page = await self._request("list", "GET", resource, resource.path(namespace), query)
+        return tuple(page.get("items") or ())
+
+    async def list_events(self, namespace: str, uid: str) -> tuple[Body, ...]:
+        """Return the first page of the Events about one object."""
+        query = {"fieldSelector": f"involvedObject.uid={uid}", "limit": str(_PAGE_SIZE)}
+        page = await self._request("list", "GET", EVENTS, EVENTS.path(namespace), query)
         return tuple(page.get("items") or ())
 
     async def is_served(self, resource: Resource) -> bool:

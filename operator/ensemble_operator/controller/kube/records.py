@@ -6,7 +6,7 @@ import json
 import logging
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache
@@ -29,6 +29,7 @@ from ensemble_operator.inventory.usage import (
     CONTAINER,
     PodUsage,
     compute_injected_requests,
+    compute_quota_usage,
     parse_claim_usage,
     parse_pod_usage,
     parse_priority_class,
@@ -39,6 +40,7 @@ from ensemble_operator.manifests.objects import hash_json
 from ensemble_operator.manifests.resource_limits import parse_limit_range, parse_quota
 from ensemble_operator.manifests.revision import (
     FAILURE_ANNOTATION,
+    MODEST_DEFAULT_ANNOTATION,
     ON_GPUS_ANNOTATION,
     RUNTIME_ANNOTATION,
     SERVED_ANNOTATION,
@@ -100,6 +102,8 @@ class SpecRevisionRecord:
     runtime: Runtime | None = None
     warm_nodes: frozenset[str] = frozenset()
     """See `WARM_NODES_ANNOTATION`."""
+    has_modest_default: bool = False
+    """See `MODEST_DEFAULT_ANNOTATION`."""
 
 
 @lru_cache(maxsize=256)  # most objects have the same one
@@ -143,6 +147,7 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         pod_revision=meta["labels"].get(labels.REVISION, ""),
         state=state,
         runtime=_parse_runtime(annotations.get(RUNTIME_ANNOTATION)),
+        has_modest_default=MODEST_DEFAULT_ANNOTATION in annotations,
         warm_nodes=frozenset(annotations.get(WARM_NODES_ANNOTATION, "").split(",")) - {""},
     )
 
@@ -241,6 +246,8 @@ class ManagedPod:
     """The number of exits of the runtime, if it is down and last exited because a device was unavailable."""
     is_backing_off: bool = False
     """Whether one of its containers waits for the kubelet's next attempt to pull, create or restart it."""
+    quota_usage: Mapping[str, int] = field(default_factory=dict)
+    """See `compute_quota_usage`."""
 
     @property
     def reason(self) -> str:
@@ -301,8 +308,8 @@ class ManagedPod:
         return self.ready and not self.deleting
 
     @property
-    def is_pinned(self) -> bool:
-        """Whether the operator chose its node. kube-scheduler chooses for a pod without real devices."""
+    def has_real_devices(self) -> bool:
+        """Whether it has GPUs or cores, so that the operator can send its successor to another node."""
         return any(device.kind is not DeviceKind.SIMULATED for device in self.devices)
 
     @property
@@ -479,6 +486,7 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         image=runtime.get("image", ""),
         device_failures=_count_device_failures(containers),
         is_backing_off=any(map(_is_backing_off, containers)),
+        quota_usage=compute_quota_usage(body["spec"]),
         has_claim_template=any(claim.get("resourceClaimTemplateName") == meta["name"] for claim in claims),
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
@@ -554,9 +562,13 @@ def _describe_exit(container: Body, end: Body, reason: str) -> str:
     lines = (end.get("message") or "").strip().splitlines()
     was_killed = end["exitCode"] > _START_ERROR_EXIT_CODE  # the last log line then does not explain the exit
     if lines and not was_killed:
-        # Progress goes to another stream and may follow the error line.
-        text += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
+        text += f": {find_error_line(lines) or lines[-1]}"
     return _format_reason({"reason": reason, "message": text})
+
+
+def find_error_line(lines: Sequence[str]) -> str | None:
+    """Return the line of a log in which the runtime reports its fatal error. Progress may follow it."""
+    return next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), None)
 
 
 def _last_termination(container: Body) -> Body:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ensemble_operator.api.remedies import is_quota_error
 from ensemble_operator.controller.kube.cache import ObjectCache, ResourceKey
 from ensemble_operator.controller.kube.client import CONFLICT, INVALID, Body, KubeClient, KubeError, suppress_status
 from ensemble_operator.controller.kube.records import ChildRecord, content_hash
@@ -57,6 +58,14 @@ class ObjectWriter:
         if resource is not PODS:  # hash the response, since the cache may already hold a later edit
             self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
         self._on_change()
+
+    async def check_admission(self, pod: dict[str, Any]) -> None:
+        """Create a pod in a dry run. A quota error passes, because the quota still counts the pod that it replaces."""
+        try:
+            await self._kube.apply(pod, dry_run=True)
+        except KubeError as error:
+            if not is_quota_error(str(error)):
+                raise
 
     async def _apply_over_edits(self, resource: Resource, body: Body) -> Body:
         """Apply an object. An apply keeps the fields of other managers, so first undo an edit that contradicts it."""

@@ -40,6 +40,8 @@ from ensemble_operator.controller.reconcile.inventory_store import InventoryStor
 from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
 from ensemble_operator.controller.reconcile.new_nodes import NewNodeReader
 from ensemble_operator.controller.reconcile.orphans import adopt_orphans
+from ensemble_operator.controller.reconcile.pod_warnings import PodWarnings
+from ensemble_operator.controller.reconcile.profiling_errors import ProfilingErrors
 from ensemble_operator.controller.reconcile.scope import Scope
 from ensemble_operator.controller.reconcile.snapshots import OWNED_RESOURCES, take_snapshots
 from ensemble_operator.controller.rollout.diff import select_runtimes
@@ -71,6 +73,8 @@ class CycleRunner:
         self.ensembles = EnsembleSyncer(context, memory)
         self._inventory = InventoryStore(context)
         self._new_nodes = NewNodeReader(context)
+        self._warnings = PodWarnings(context)
+        self._profiling_errors = ProfilingErrors()
         self._profiling = ProfilingManager()
         self._preemptor = Preemptor(kube, cache)
         self._claims = SharedClaims(kube, cache, context.pod_settings)
@@ -99,7 +103,8 @@ class CycleRunner:
             result = await self._worker.decide(state, context.settings.plan_seconds)
         beat()
         decisions = self._claims.with_errors(self._profiling.with_errors(result.ensembles))
-        snapshots = take_snapshots(context, self._memory, state, decisions, self._scope.contested)
+        decisions = self._profiling_errors.add_to(decisions, state, self._warnings, time.monotonic())
+        snapshots = take_snapshots(context, self._memory, state, decisions, self._scope.contested, self._warnings)
 
         # 3. Write the objects of each ensemble.
         budget = DeletionBudget(0 if self._is_first else context.settings.max_pod_changes)
@@ -124,6 +129,7 @@ class CycleRunner:
             context.trigger()
         self._is_first = False
         self._prune()
+        await self._warnings.refresh()
         await self._inventory.store_pool_shapes(result.overview.pool_shapes)
         self._memory.prices = result.overview.prices
         context.metrics.show_devices(result.overview.devices)
@@ -135,7 +141,8 @@ class CycleRunner:
         """Return the earliest deadline that the last cycle may not have handled, or infinity. It may have passed."""
         deadlines = (progress.due for progress in self._memory.ensembles.values() if progress.due > self._started)
         retries = (backoff.next_due() for backoff in self._list_backoffs())
-        return min(self._memory.faults.next_due(), *retries, *deadlines)
+        timers = (self._memory.faults, self._warnings, self._profiling_errors)
+        return min(*(timer.next_due() for timer in timers), *retries, *deadlines)
 
     def _list_backoffs(self) -> tuple[Backoff[Any], ...]:
         return (

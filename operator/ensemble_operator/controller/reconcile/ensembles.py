@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterable, Mapping
-from datetime import datetime
+from collections.abc import Iterable
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.remedies import is_quota_error
 from ensemble_operator.controller.applier import ApplyResult, ChangeApplier
 from ensemble_operator.controller.decision import Decision, EnsembleParser, InvalidSpec
 from ensemble_operator.controller.kube.cache import namespace_pod_settings
@@ -18,7 +18,7 @@ from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.reconcile.context import Context, run_bounded
 from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
 from ensemble_operator.controller.rollout.diff import Changes, compute_changes
-from ensemble_operator.controller.rollout.progress import RejectedPod, has_ready_head
+from ensemble_operator.controller.rollout.progress import has_ready_head
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.symptoms import diagnose_overdue
 from ensemble_operator.controller.status.conditions import StatusInput
@@ -30,8 +30,6 @@ _APPLY_SECONDS = 2.0
 """Time limit per cycle for starting to reconcile further ensembles."""
 _PROFILING_REVISION = PodRevision("")
 """Profiling pods have no revision, so any edit of the spec may have removed the cause of their faults."""
-_QUOTA_ERROR = "exceeded quota"
-"""Substring of the API server's ResourceQuota error."""
 
 
 class EnsembleSyncer:
@@ -106,11 +104,12 @@ class EnsembleSyncer:
         progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
         state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
+        state.budget = changes.budget
         self._record_stuck_pods(snapshot, changes)
         self._record_node_faults(snapshot, changes)
 
         result = await self.applier.apply(record, snapshot.existing, changes, budget, _log_fields(snapshot))
-        state.rejected_pods = _find_rejected_pods(changes, result, state.rejected_pods, self._context.now())
+        state.rejected_pods = _find_rejected_pods(changes, result)
         if _is_surge_rejected(snapshot, changes, result):
             self._record_rejected_surge(record)
         elif _is_freeing_surge(snapshot, changes):
@@ -118,6 +117,9 @@ class EnsembleSyncer:
         for notice in snapshot.decision.placement.notices:
             await self.reporter.emit(record, Event("Normal", notice.reason, notice.message))
 
+        if changes.preflight.skipped is not None:
+            message = f"the last replica stops without a preflight pod: {changes.preflight.skipped}"
+            await self.reporter.emit(record, Event("Warning", "PreflightSkipped", message))
         status = StatusInput(
             record,
             ensemble,
@@ -219,12 +221,11 @@ class EnsembleSyncer:
         return ensemble.model_copy(update={"spec": ensemble.spec.model_copy(update={"replicas": replicas})})
 
 
-def _find_rejected_pods(
-    changes: Changes, result: ApplyResult, before: Mapping[str, RejectedPod], now: datetime
-) -> dict[str, RejectedPod]:
-    """Return the new pods that were not created, each with its first failure."""
-    failure = RejectedPod(now, result.problem or "")
-    return {name: before.get(name, failure) for name in changes.steps.create if (PODS, name) in result.unwritten}
+def _find_rejected_pods(changes: Changes, result: ApplyResult) -> dict[str, str]:
+    """Return the new pods that were not created, each with the error."""
+    preflight = changes.preflight
+    names = [*changes.steps.create, *preflight.pods, *(pod["metadata"]["name"] for pod in preflight.dry_run)]
+    return {name: result.problem or "" for name in names if (PODS, name) in result.unwritten}
 
 
 def _is_surge_rejected(snapshot: EnsembleSnapshot, changes: Changes, result: ApplyResult) -> bool:
@@ -235,7 +236,7 @@ def _is_surge_rejected(snapshot: EnsembleSnapshot, changes: Changes, result: App
     is_freeing_quota = any(pod.deleting and name not in changes.stuck for name, pod in snapshot.existing.pods.items())
     if is_freeing_quota or changes.remove:
         return False
-    exceeds_quota = error.status == FORBIDDEN and _QUOTA_ERROR in str(error)
+    exceeds_quota = error.status == FORBIDDEN and is_quota_error(str(error))
     return exceeds_quota or (changes.evacuating and not error.is_transient)
 
 

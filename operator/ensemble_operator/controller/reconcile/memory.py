@@ -12,9 +12,9 @@ from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.metrics import FleetUsage
 from ensemble_operator.controller.reconcile.usage import compute_usage
+from ensemble_operator.controller.rollout.budget import Budget
 from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.rollout.in_place import PodReport
-from ensemble_operator.controller.rollout.progress import RejectedPod
 from ensemble_operator.controller.scheduler.node_faults import NodeFaults
 from ensemble_operator.controller.scheduler.slow_replicas import PodLoad, SlowReplicas
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
@@ -59,8 +59,9 @@ class EnsembleProgress:
     """The UIDs of the pods that are still terminating after their deadline."""
     updating_pods: list[tuple[ManagedPod, float]] = field(default_factory=list)
     """The pods that an in-place update waits for, each with the progress deadline."""
-    rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
+    rejected_pods: Mapping[str, str] = field(default_factory=dict)
     """See `ObservedObjects.rejected_pods`."""
+    budget: Budget | None = None
     stats: RuntimeStats = field(default_factory=RuntimeStats)
     peak_rate: float | None = None
     """See `ClusterState.peak_rates`."""

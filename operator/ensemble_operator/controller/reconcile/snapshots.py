@@ -13,6 +13,7 @@ from ensemble_operator.controller.kube.records import ChildRecord, ManagedPod, S
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, REVISIONS, TEMPLATES
 from ensemble_operator.controller.reconcile.context import Context
 from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
+from ensemble_operator.controller.reconcile.pod_warnings import PodWarnings
 from ensemble_operator.controller.rollout.diff import ChildKey, ObservedObjects
 from ensemble_operator.controller.status.conditions import ScalingReport
 from ensemble_operator.manifests import labels
@@ -28,9 +29,10 @@ def take_snapshots(
     state: ClusterState,
     decisions: Mapping[ObjectKey, Decision],
     contested: str | None,
+    warnings: PodWarnings,
 ) -> list[EnsembleSnapshot]:
     """Return one snapshot per ensemble, sorted by name. Those edited since `state` wait for the next cycle."""
-    pods = _group_serving_pods(context.cache, state)
+    pods = _group_pods(context.cache, state, warnings)
     children, edited = _group_children(context)
     victims = _list_victims(decisions.values())
     history: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
@@ -46,7 +48,7 @@ def take_snapshots(
             decision = replace(decision, placement=replace(decision.placement, replaceable=False))
         uid = record.uid
         progress = memory.ensembles[uid]
-        own_pods = pods[record.namespace, uid]
+        own_pods = pods[record.namespace, uid, labels.SERVING]
         existing = ObservedObjects(
             pods=own_pods,
             children=children[uid],
@@ -55,20 +57,24 @@ def take_snapshots(
             reports={name: memory.reports[pod.uid] for name, pod in own_pods.items() if pod.uid in memory.reports},
             rejected_pods=progress.rejected_pods,
             decisions=progress.stats.decisions,
+            preflight_pods=pods[record.namespace, uid, labels.PREFLIGHT],
+            budget=progress.budget,
         )
         scaling = memory.scaling.get(uid, _NO_SCALING)
         snapshots.append(EnsembleSnapshot(record, decision, existing, progress.stats, contested, scaling))
     return snapshots
 
 
-def _group_serving_pods(cache: ObjectCache, state: ClusterState) -> dict[tuple[str, str], dict[str, ManagedPod]]:
-    """Return the serving pods by namespace and ensemble UID, and then by name."""
+def _group_pods(
+    cache: ObjectCache, state: ClusterState, warnings: PodWarnings
+) -> dict[tuple[str, str, str], dict[str, ManagedPod]]:
+    """Return the pods by namespace, ensemble UID and component, and then by name."""
     # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
     terminating = {key: pod.own for key, pod in state.pods.items() if pod.own is not None and pod.own.deleting}
-    pods: dict[tuple[str, str], dict[str, ManagedPod]] = defaultdict(dict)
+    pods: dict[tuple[str, str, str], dict[str, ManagedPod]] = defaultdict(dict)
     for (namespace, name), pod in (terminating | cache.list_managed_pods()).items():
-        if pod.labels.get(labels.COMPONENT) == labels.SERVING and pod.owner:
-            pods[namespace, pod.owner][name] = pod
+        if pod.owner:
+            pods[namespace, pod.owner, pod.labels.get(labels.COMPONENT, "")][name] = warnings.add_to(pod)
     return pods
 
 

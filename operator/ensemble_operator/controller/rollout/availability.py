@@ -45,6 +45,14 @@ def keep_serving_replica(
     return tuple(removals)
 
 
+def list_last_serving_pods(removals: Sequence[PodRemoval], pods: Sequence[RunningPod]) -> list[RunningPod]:
+    """Return the pods of one serving replica if the removals would leave none, and otherwise an empty list."""
+    removed = {removal.pod.name for removal in removals}
+    serving = _list_serving_sets(pods) if removed else []
+    has_survivor = any(removed.isdisjoint(pod.name for pod in pod_set) for pod_set in serving)
+    return [] if has_survivor or not serving else serving[0]
+
+
 def would_leave_gap(pods: Iterable[ManagedPod], removed: Collection[str]) -> bool:
     """Return whether an ensemble serves, and would stop if it lost the pods with these UIDs."""
     available = [pod for pod in pods if pod.is_available]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.rollout import Strategy
@@ -20,19 +21,33 @@ from ensemble_operator.controller.kube.resources import (
     BUDGETS,
     BY_KIND,
     CONFIG_MAPS,
+    PODS,
     POLICIES,
     REVISIONS,
     SERVICES,
     TEMPLATES,
     Resource,
 )
-from ensemble_operator.controller.rollout.availability import keep_serving_replica
-from ensemble_operator.controller.rollout.history import HistoryUpdate, find_last_good, get_start_time, update_history
+from ensemble_operator.controller.rollout.availability import keep_serving_replica, list_last_serving_pods
+from ensemble_operator.controller.rollout.budget import (
+    OUTAGE_SECONDS,
+    Attempt,
+    Budget,
+    check_budget,
+    find_failure_in_outage,
+    renew_budget,
+)
+from ensemble_operator.controller.rollout.history import (
+    HistoryUpdate,
+    find_last_good,
+    get_start_time,
+    mark_modest_default,
+    update_history,
+)
 from ensemble_operator.controller.rollout.in_place import PodReport, UpdateStep, next_update_step
+from ensemble_operator.controller.rollout.preflight import Preflight, check_preflight_pods, check_quota
 from ensemble_operator.controller.rollout.progress import (
     Progress,
-    RejectedPod,
-    check_creation,
     check_progress,
     judge_new_revision,
     seconds_until_stuck,
@@ -57,6 +72,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
 from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_config_map_name, make_pod_name
 from ensemble_operator.manifests.pod import add_shared_decisions
+from ensemble_operator.manifests.preflight import build_preflight_pod
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION, PodRevision, hash_replica, hash_spec_revision
@@ -74,6 +90,7 @@ from ensemble_runtime.errors import EnsembleError
 
 ChildKey = tuple[Resource, str]
 """Resource and name."""
+_Render = Callable[[DesiredPodSet], list[Object]]
 _MAX_COLLISIONS = 16
 SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 
@@ -91,10 +108,13 @@ class ObservedObjects:
     spec_revisions: tuple[SpecRevisionRecord, ...] = ()
     reports: Mapping[str, PodReport] = field(default_factory=dict)
     """By name, the reports of the pods that an in-place update waits for."""
-    rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
-    """By name, the pods that the last attempt failed to create."""
+    rejected_pods: Mapping[str, str] = field(default_factory=dict)
+    """By name, the errors of the pods that the last attempt failed to create."""
     decisions: Mapping[str, str] = field(default_factory=dict)
     """The results of autotuning that the pods have reported."""
+    preflight_pods: Mapping[str, ManagedPod] = field(default_factory=dict)
+    budget: Budget | None = None
+    """`Changes.budget` of the last reconciliation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +130,10 @@ class Changes:
     traffic: TrafficChanges = field(default_factory=TrafficChanges)
     steps: RolloutStep = field(default_factory=RolloutStep)
     progress: Progress = field(default_factory=Progress)
+    preflight: Preflight = field(default_factory=Preflight)
+    budget: Budget | None = None
+    pending_pods: frozenset[str] = frozenset()
+    """The names of the pods for `PlacementDecision.pending`."""
     proven: bool = False
     """Whether this spec revision has served before, so that a missed deadline is blamed on the placement."""
     problem: str | None = None
@@ -163,10 +187,14 @@ def compute_changes(
     history = update.history or changes.history
     if runtimes is not None:
         history = runtimes.add_adoption(owner, history)
+    if decision.has_modest_default:
+        history = mark_modest_default(history)
+    live_checks = (name for name, pod in existing.preflight_pods.items() if not pod.deleting)
+    finished_checks = [(PODS, name) for name in live_checks if name not in changes.preflight.pods]
     return replace(
         changes,
         apply=(*history.write, *changes.apply),
-        delete=(*changes.delete, *((REVISIONS, e.name) for e in history.delete)),
+        delete=(*changes.delete, *finished_checks, *((REVISIONS, e.name) for e in history.delete)),
         due=_earliest(changes.due, update.due),
         update=update,
         runtimes=runtimes,
@@ -199,51 +227,63 @@ def _compute_object_changes(
         return replace(_keep_serving(owner, ensemble, existing, running), stuck=stuck, due=due)
     plans = decision.placement.plans if decision.wants_pods else {}
     wanted = desired_pod_sets(ensemble, decision, existing.pods, stuck)
-    running = _add_gpu_conflicts(running, plans, existing)
-    spec_revision = (
-        hash_spec_revision(ensemble.spec, decision.rollout.digests)
-        if decision.rollout.pod_revision is not None
-        else None
-    )
-    present = next((e for e in existing.spec_revisions if e.spec_revision == spec_revision), None)
+    pending = desired_pod_sets(ensemble, decision, existing.pods, stuck, decision.placement.pending)
+    pending_pods = _list_pod_names(pending)
+    running = _add_gpu_conflicts(_exclude_live_pods(running, pending_pods), plans, existing)
+    present = _find_stored_revision(ensemble.spec, decision, existing)
     proven = present is not None and present.served
     limits = _resolve_limits(ensemble, existing, present)
     strategy = _choose_strategy(rollout.strategy, decision)
     step = next_rollout_step(wanted, running, strategy, decision.shortage.stranded, decision.shortage.taken, limits)
     progress = check_progress(wanted, existing.pods, get_start_time(present) if present else None, timeout, now)
     removals = step.delete
-    if not proven:
-        progress = _check_new_revision(progress, ensemble.spec, decision, existing, step, now)
-    elif (unready := _find_pod_to_replace(progress, running, existing)) is not None:
+    if proven and (unready := _find_pod_to_replace(progress, running, existing)) is not None:
         removals += (PodRemoval(unready, "it stayed unready past the deadline"),)
-    history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
+    removals = keep_serving_replica(removals, running, wanted, strategy, limits)
+    is_risky = not proven and strategy is Strategy.ROLLING_UPDATE and bool(wanted)
+    last_pods = list_last_serving_pods(removals, running) if is_risky else []
+
+    render = partial(_render_pod_set, ensemble, record.uid, decision, settings)
+    new_pods = {*step.create, *pending_pods.difference(existing.pods)}
     try:
-        replica_objects = _build_missing_objects(ensemble, record.uid, decision, wanted, step, existing, settings)
+        replica_objects = _build_missing_objects(ensemble, decision, (*wanted, *pending), new_pods, existing, render)
+        preflight = _run_preflight(owner, ensemble.spec, decision, wanted, last_pods, existing, settings, render)
     except EnsembleError as error:
         # Waiting cannot help, and no lost pod is replaced until the change is rolled back.
         history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, Progress(late=str(error)))
         return replace(_keep_serving(owner, ensemble, existing, running), problem=str(error), history=history)
+    if preflight.waits_for is not None:
+        removals = tuple(removal for removal in removals if removal.pod not in last_pods)
+    budget = None
+    if present is not None and not proven:
+        progress, budget = _check_new_revision(
+            progress, ensemble.spec, decision, existing, present, wanted, step, preflight, now
+        )
+    history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
+
     evacuated, patience = _find_evacuated_pods(wanted, running, existing, step, timeout, now)
     # A single replica switches as soon as its new pod is ready, so that pod need not be held back.
     may_mix = step.mixed or (len(wanted) == 1 and limits.mix_revisions is not False)
     exclusive = choose_exclusive_revision(existing.pods, step.serving, may_mix=may_mix)
-    pods = [body for body in replica_objects if body["kind"] == "Pod"]
-    if exclusive not in (None, decision.rollout.pod_revision):
-        pods = [hold_back(pod) for pod in pods]
+    pods = _select_pods(replica_objects, is_held_back=exclusive not in (None, decision.rollout.pod_revision))
     serving = _find_served_ports(with_default_ports(ensemble.spec.serving), decision, step, existing)
     children = [body for body in replica_objects if body["kind"] != "Pod"]
+    children += preflight.dependencies
     if decision.wants_pods and decision.rollout.pod_revision is not None:
         children.append(build_service(owner, serving, ensemble.spec.service))
         children += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
     children += _build_network_objects(owner, plans.values(), existing, settings)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
-    token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
+    token = [build_token_secret(owner)] if (step.create or preflight.create) and spans_nodes(plans.values()) else []
     needed = {(body["kind"], body["metadata"]["name"]) for body in children}
     is_suspended = decision.outcome is Outcome.SUSPEND
     return Changes(
-        apply=(*(body for body in map(with_digest, children) if _needs_apply(body, existing)), *token, *pods),
+        apply=(*_select_changed(children, existing), *token, *pods, *preflight.create),
         traffic=route_traffic(existing.pods, exclusive),
-        remove=keep_serving_replica(removals, running, wanted, strategy, limits),
+        remove=removals,
+        preflight=preflight,
+        budget=budget,
+        pending_pods=pending_pods,
         delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=is_suspended)),
         history=history,
         steps=step,
@@ -252,7 +292,62 @@ def _compute_object_changes(
         serving=serving,
         stuck=stuck,
         evacuating=bool(evacuated),
-        due=_earliest(progress.due, patience, *terminating.values()),
+        due=_earliest(progress.due, patience, preflight.due, *terminating.values()),
+    )
+
+
+def _list_pod_names(pod_sets: Iterable[DesiredPodSet]) -> frozenset[str]:
+    return frozenset(name for pod_set in pod_sets for name in pod_set.pods)
+
+
+def _exclude_live_pods(pods: Iterable[RunningPod], names: Container[str]) -> list[RunningPod]:
+    return [pod for pod in pods if pod.name not in names or pod.ended]
+
+
+def _find_stored_revision(
+    spec: EnsembleSpec, decision: Decision, existing: ObservedObjects
+) -> SpecRevisionRecord | None:
+    if decision.rollout.pod_revision is None:
+        return None
+    spec_revision = hash_spec_revision(spec, decision.rollout.digests)
+    return next((stored for stored in existing.spec_revisions if stored.spec_revision == spec_revision), None)
+
+
+def _select_pods(objects: Iterable[Object], *, is_held_back: bool = False) -> list[Object]:
+    pods = [body for body in objects if body["kind"] == PODS.kind]
+    return list(map(hold_back, pods)) if is_held_back else pods
+
+
+def _select_changed(children: Iterable[Object], existing: ObservedObjects) -> list[Object]:
+    return [body for body in map(with_digest, children) if _needs_apply(body, existing)]
+
+
+def _run_preflight(
+    owner: Owner,
+    spec: EnsembleSpec,
+    decision: Decision,
+    wanted: Sequence[DesiredPodSet],
+    last_pods: Sequence[RunningPod],
+    existing: ObservedObjects,
+    settings: PodSettings,
+    render: _Render,
+) -> Preflight:
+    """Return the state of the check for the replacement of `last_pods`, which are about to stop."""
+    if not last_pods:
+        return Preflight()
+    pod_set = next((pod_set for pod_set in wanted if pod_set.replica == last_pods[0].replica), wanted[0])
+    objects = render(pod_set)
+    pods = _select_pods(objects)
+    running = (pod for pod in (*existing.pods.values(), *existing.preflight_pods.values()) if not pod.has_ended)
+    if (rejection := check_quota(pods, running, settings.rules)) is not None:
+        return rejection
+    checks = []
+    for pod, part in zip(pods, split_plan_by_pod(decision.placement.plans[pod_set.replica]), strict=True):
+        checks.append(build_preflight_pod(owner, spec, pod, part.devices[0], settings))
+    return replace(
+        check_preflight_pods(checks, existing.preflight_pods, existing.rejected_pods),
+        dependencies=tuple(body for body in objects if body["kind"] == CONFIG_MAPS.kind),
+        dry_run=tuple(pod for pod in pods if pod["metadata"]["name"] not in existing.pods),
     )
 
 
@@ -261,26 +356,59 @@ def _check_new_revision(
     spec: EnsembleSpec,
     decision: Decision,
     existing: ObservedObjects,
+    stored: SpecRevisionRecord,
+    wanted: Sequence[DesiredPodSet],
     step: RolloutStep,
+    preflight: Preflight,
     now: datetime,
-) -> Progress:
-    """Return the progress of a revision that has not served. It is rolled back if it is late."""
-    if find_last_good(existing.spec_revisions) is not None:
+) -> tuple[Progress, Budget | None]:
+    """Return the progress and the budget of a revision that has not served. It is rolled back if it is late."""
+    attempt = Attempt.observe(_list_pod_names(wanted), existing.pods, existing.rejected_pods, preflight.waits_for)
+    can_roll_back = find_last_good(existing.spec_revisions) is not None
+    timeout: float = spec.rollout.progress_timeout_seconds
+    if can_roll_back and not any(pod.is_head and pod.is_available for pod in existing.pods.values()):
+        if failure := find_failure_in_outage(attempt, decision):
+            return Progress(late=failure), None
+        if attempt.is_rejected:
+            timeout = min(timeout, OUTAGE_SECONDS)
+
+    budget = None
+    if wanted and (attempt.unready or step.blocked is None):
+        budget = renew_budget(existing.budget, (stored.spec_revision, get_start_time(stored)), attempt, now)
+    if budget is not None:
+        progress = check_budget(progress, attempt, (now - budget.since).total_seconds(), timeout)
+    if can_roll_back:
         min_replicas = spec.replicas if spec.autoscaling is None else spec.autoscaling.min_replicas
         progress = judge_new_revision(progress, existing.pods, decision, min_replicas)
-    # The rollback brings back pods that the API server accepts.
-    rejected = {name: existing.rejected_pods[name] for name in existing.rejected_pods.keys() & step.create}
-    return check_creation(progress, rejected, spec.rollout.progress_timeout_seconds, now)
+    return progress, budget
+
+
+def _render_pod_set(
+    ensemble: InferenceEnsemble, uid: str, decision: Decision, settings: PodSettings, pod_set: DesiredPodSet
+) -> list[Object]:
+    rollout = decision.rollout
+    assert rollout.runtime is not None
+    plan = decision.placement.plans.get(pod_set.replica) or decision.placement.pending[pod_set.replica]
+    return build_replica_objects(
+        ensemble,
+        uid,
+        pod_set.replica,
+        plan,
+        rollout.digests,
+        apply_runtime(settings, rollout.runtime),
+        rollout.pod_revision,
+        rollout.version,
+        pod_set.collisions,
+    )
 
 
 def _build_missing_objects(
     ensemble: InferenceEnsemble,
-    uid: str,
     decision: Decision,
     wanted: Sequence[DesiredPodSet],
-    step: RolloutStep,
+    new_pods: Container[str],
     existing: ObservedObjects,
-    settings: PodSettings,
+    render: _Render,
 ) -> list[Object]:
     """Return the new pods with their ConfigMaps and claim templates, and those of running pods that need repair.
 
@@ -292,28 +420,15 @@ def _build_missing_objects(
     objects: dict[ChildKey, Object] = {}
     for pod_set in wanted:
         damaged = {name: _find_damaged_dependencies(ensemble.metadata.name, name, existing) for name in pod_set.pods}
-        if not any(name in step.create or damaged[name] for name in pod_set.pods):
+        if not any(name in new_pods or damaged[name] for name in pod_set.pods):
             continue
-        replica = pod_set.replica
-        plan = decision.placement.plans[replica]
-        rendered = build_replica_objects(
-            ensemble,
-            uid,
-            replica,
-            plan,
-            decision.rollout.digests,
-            apply_runtime(settings, runtime),
-            decision.rollout.pod_revision,
-            decision.rollout.version,
-            pod_set.collisions,
-        )
         dependencies: list[Object] = []
-        for body in rendered:  # each pod follows its dependencies
+        for body in render(pod_set):  # each pod follows its dependencies
             if body["kind"] != "Pod":
                 dependencies.append(body)
                 continue
             name = body["metadata"]["name"]
-            if name in step.create:
+            if name in new_pods:
                 add_shared_decisions(body["spec"], existing.decisions)
                 body["metadata"]["annotations"][RUNTIME_ANNOTATION] = runtime.model_dump_json()
                 objects |= {_get_key(one): one for one in (*dependencies, body)}
@@ -499,16 +614,21 @@ def _copy_ports(serving: Serving, pod: ManagedPod) -> Serving:
 
 
 def desired_pod_sets(
-    ensemble: InferenceEnsemble, decision: Decision, pods: Mapping[str, ManagedPod], stuck: Iterable[str]
+    ensemble: InferenceEnsemble,
+    decision: Decision,
+    pods: Mapping[str, ManagedPod],
+    stuck: Iterable[str],
+    plans: Mapping[int, Plan] | None = None,
 ) -> tuple[DesiredPodSet, ...]:
     """Return the desired pods of each replica. `stuck` names the `pods` that are terminating after their deadline."""
+    plans = decision.placement.plans if plans is None else plans
     revision = decision.rollout.pod_revision
     if not decision.wants_pods or revision is None:
         return ()
     leftovers = {name for name in stuck if pods[name].has_ended}
     return tuple(
         _choose_pod_set(_list_pod_sets(ensemble.metadata.name, replica, plan, revision), pods, leftovers)
-        for replica, plan in sorted(decision.placement.plans.items())
+        for replica, plan in sorted(plans.items())
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -15,6 +16,7 @@ from ensemble_operator.controller.rollout.progress import Progress
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner
 from ensemble_operator.manifests.revision import (
+    MODEST_DEFAULT_ANNOTATION,
     SPEC_REVISION_LABEL,
     WARM_NODES_ANNOTATION,
     RolloutFailure,
@@ -175,6 +177,14 @@ def _find_failure(
     if progress.late is None or decision.rollout.effective_spec is not None or find_last_good(history) is None:
         return None
     return RolloutFailure.of(spec, progress.late)
+
+
+def mark_modest_default(history: HistoryUpdate) -> HistoryUpdate:
+    """Return the update with `MODEST_DEFAULT_ANNOTATION` on each record that it writes."""
+    records = deepcopy(history.write)
+    for body in records:
+        body["metadata"]["annotations"][MODEST_DEFAULT_ANNOTATION] = "true"
+    return replace(history, write=records)
 
 
 def get_next_ordinal(history: Iterable[SpecRevisionRecord]) -> int:

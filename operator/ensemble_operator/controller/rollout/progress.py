@@ -33,25 +33,18 @@ class Progress:
     """The name of the pod that missed the deadline."""
     overdue: tuple[str, ...] = ()
     """The names of the pods whose next attempt is to prefer another node."""
+    is_final: bool = False
+    """Whether a new revision has no time left for such an attempt."""
 
 
-@dataclass(frozen=True, slots=True)
-class RejectedPod:
-    """A pod that the API server does not create."""
-
-    since: datetime
-    error: str
+def describe_unready(pod: ManagedPod) -> str:
+    """Return why a pod is not ready."""
+    return pod.problem or ("its containers have not started" if pod.phase == "Pending" else PROBE_FAILS)
 
 
-def check_creation(progress: Progress, rejected: Mapping[str, RejectedPod], timeout: float, now: datetime) -> Progress:
-    """Apply the progress deadline to the desired pods that cannot be created, e.g. because of an admission policy."""
-    if not rejected or progress.late is not None:
-        return progress
-    name = min(rejected, key=lambda name: (rejected[name].since, name))
-    left = timeout - (now - rejected[name].since).total_seconds()
-    if left > 0:
-        return replace(progress, due=min(left, progress.due or left))
-    return Progress(late=f"pod {name} was not created within {timeout:g} s: {rejected[name].error}")
+def describe_late_pod(name: str, pod: ManagedPod, timeout: float) -> str:
+    """Return the message about a pod that has missed the deadline."""
+    return f"pod {name} was not ready within {timeout:g} s: {describe_unready(pod)}"
 
 
 def has_ready_head(pods: Mapping[str, ManagedPod], revision: str | None) -> bool:
@@ -64,8 +57,8 @@ def judge_new_revision(
 ) -> Progress:
     """Return the progress of a revision that has not served, with its failures blamed on it or on the nodes.
 
-    The deadline applies once the scheduler has had the chance to move the pod. Each move restarts the timer, so a
-    revision that works nowhere fails after `NODES_TO_BLAME` nodes.
+    The deadline applies once the scheduler has had the chance to move the pod. A revision that has failed on
+    `NODES_TO_BLAME` nodes does not wait for it.
     """
     revision = decision.rollout.pod_revision
     faults = _select_failures(decision)
@@ -76,14 +69,13 @@ def judge_new_revision(
         return progress
 
     overdue = [pods[name] for name in progress.overdue]
-    heads = [pod for pod in pods.values() if pod.is_head]
-    serving = [pod for pod in heads if pod.is_available]
+    serving = [pod for pod in pods.values() if pod.is_head and pod.is_available]
     if _is_serving_enough(serving, revision, overdue, min_replicas):
         return Progress(complete=True, overdue=progress.overdue)
     for pod in overdue:
         # An ensemble that is down returns to the last good revision, and does not wait for another deadline.
         is_worth_a_move = bool(serving) or pod.has_node_error
-        if is_worth_a_move and pod.node not in faults:
+        if is_worth_a_move and pod.node not in faults and not progress.is_final:
             return Progress(overdue=progress.overdue)
     return replace(progress, late=_add_earlier_causes(progress.late, faults))
 
@@ -113,7 +105,7 @@ def _describe_failure_everywhere(
         return None
     for pod in pods.values():
         if pod.node in faults and pod.uid in faults[pod.node].pods:
-            return f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {pod.problem or PROBE_FAILS}"
+            return f"its pods were not ready on the nodes {', '.join(sorted(faults))}: {describe_unready(pod)}"
     return None
 
 
@@ -170,7 +162,7 @@ def _check_ages(ages: Mapping[str, float], pods: Mapping[str, ManagedPod], timeo
     due = min((seconds for seconds in seconds_left if seconds > 0), default=None)
     if ages[slowest] < timeout:
         return Progress(due=due, overdue=overdue)
-    late = f"pod {slowest} was not ready within {timeout:g} s: {pods[slowest].problem or PROBE_FAILS}"
+    late = describe_late_pod(slowest, pods[slowest], timeout)
     return Progress(late=late, due=due, late_pod=slowest, overdue=overdue)
 
 
@@ -181,7 +173,7 @@ def _compute_patience(unready: Mapping[str, ManagedPod], timeout: float) -> dict
     for name, pod in unready.items():
         waits_for_shard = pod.is_head and pod.problem is None and pod.replica in replicas_with_unready_shard
         is_running_on_node = bool(pod.node) and not (pod.has_ended or pod.model_evicted)
-        if is_running_on_node and pod.is_pinned and not waits_for_shard:
+        if is_running_on_node and pod.has_real_devices and not waits_for_shard:
             patience[name] = timeout / NODES_TO_BLAME if pod.is_backing_off else timeout
     return patience
 

@@ -53,7 +53,7 @@ def find_suspect_nodes(cluster: ClusterIndex) -> frozenset[str]:
     suspects: set[str] = set()
     for record in cluster.state.ensembles.values():  # the table outlasts a deleted one
         faults = cluster.node_faults.get(record.uid, {})
-        suspects.update(node for node, fault in faults.items() if fault.reason is not None)
+        suspects.update(node for node, fault in faults.items() if fault.blame is not None)
     return frozenset(suspects)
 
 

@@ -54,8 +54,9 @@ from ensemble_operator.inventory.static import StaticInventory
 from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
-from ensemble_operator.manifests.replica import compute_gpu_pod_memory
+from ensemble_operator.manifests.replica import compute_pod_memory
 from ensemble_operator.manifests.revision import SpecRevision, hash_spec_revision, hash_version
+from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner import Fold, Plan, Problem, with_folds, with_loads, with_pairs
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.variants.partitioning import is_pair
@@ -278,7 +279,7 @@ class EnsembleMemory:
     def store_grant(self, spec_revision: SpecRevision, grant: Grant) -> None:
         """Store a grant for the next cycle, reusing unchanged replicas."""
         replicas = dict(grant.stranded)
-        for index, plan in grant.plans.items():
+        for index, plan in {**grant.plans, **grant.pending}.items():
             before = self.replicas.get(index)
             is_unchanged = before is not None and before.plan is plan
             replicas[index] = (
@@ -365,6 +366,8 @@ class SchedulerCache:
         self._shapes: NodeShapes | None = None
         self.static_inventory: StaticInventory | None = None
         """The last valid static inventory."""
+        self.leaving_nodes: frozenset[str] = frozenset()
+        """The nodes on which a pod was about to free cores in the previous cycle."""
         self._parsed = EnsembleParser()
         self._adopted: dict[str, _Cached[AdoptedPod | None]] = {}
         self._injected: dict[str, PodOverhead] = {}
@@ -422,18 +425,20 @@ class SchedulerCache:
         return memory.problems[is_fallback].result
 
     def get_host_memory(self, demand: Demand, placed: ReplicaPlacement) -> Mapping[str, int]:
-        """Return the bytes that a placement's GPU pods request, by node."""
+        """Return the bytes that a placement's pods request, by node."""
         record, key = demand.record, (demand.spec_revision, frozenset(placed.running.items()), placed.plan.transform)
         known = self.ensembles[record.uid].host_memory
         if len(known) > _MAX_CACHED_PLACEMENTS:
             known.clear()
         if key not in known:
+            # The requests depend on the image's variant, but not on its name.
+            settings = PodSettings("onnx", "full", drivers=self._drivers, runtime_release=demand.runtime_release)
             metadata = EnsembleMetadata.model_construct(name=record.name, namespace=record.namespace)
             ensemble = InferenceEnsemble.model_construct(
                 api_version="ensembles.dev/v1alpha1", kind="InferenceEnsemble", metadata=metadata, spec=demand.spec
             )
             try:
-                known[key] = compute_gpu_pod_memory(ensemble, placed.plan, demand.digests)
+                known[key] = compute_pod_memory(ensemble, placed.plan, demand.digests, settings)
             except EnsembleError:  # the reconciler reports it when it renders the pods
                 known[key] = {}
         return {node: size + demand.injected.memory_bytes for node, size in known[key].items()}

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 
@@ -33,12 +33,14 @@ from ensemble_operator.controller.decision import (
     ProfilingDecision,
     ScalingDecision,
     Shortage,
+    Shortfall,
 )
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.rollout.versions import Selection, SpecHashes, VersionSelector
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
+from ensemble_operator.controller.scheduler.allocation.unpinned import can_be_unpinned
 from ensemble_operator.controller.scheduler.avoidance import (
     cancel_failed_moves,
     find_avoided_nodes,
@@ -55,26 +57,31 @@ from ensemble_operator.controller.scheduler.demand import (
     build_constraints,
     build_request,
     can_replan,
+    describe_default_size,
     find_held_devices,
     find_movable_replicas,
     find_runtime_release,
     find_scheduled_replicas,
     find_stage_ratios,
     find_stranded_replicas,
+    get_stated_memory,
+    has_default_size,
+    has_modest_default,
     leave_other_versions,
     list_ready_pods,
 )
 from ensemble_operator.controller.scheduler.draft import (
-    NO_CAPACITY,
     WAKING,
     Draft,
     DraftRequest,
     Frozen,
     cannot_wake,
     count_replicas,
+    explain_frozen,
     explain_lack_of_capacity,
     is_unproven,
     should_wake_first,
+    split_pending_plans,
 )
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.pod_index import PodIndex
@@ -110,7 +117,11 @@ from ensemble_operator.controller.scheduler.request import (
     index_cells,
 )
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler, keep_scale
-from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
+from ensemble_operator.controller.scheduler.shortfall import (
+    explain_no_devices,
+    explain_profiling_obstacle,
+    explain_skipped_gpus,
+)
 from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.scheduler.transforms import (
     assign_transform_cores,
@@ -124,6 +135,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_platforms import list_usable_builds
 from ensemble_operator.inventory.prices import compute_node_prices
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
+from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
 from ensemble_operator.planner import Problem
@@ -152,6 +164,10 @@ class _Context:
         """Whether one of them is still to be measured."""
         return any(profile.last_error is None for profile in self.needed)
 
+    def describe_error(self, error: EnsembleError) -> str:
+        """Return a planning error, unless its advice to add a profile by hand would hide why profiling fails."""
+        return "waiting for profiles" if any(profile.last_error for profile in self.needed) else str(error)
+
 
 class _SchedulingCycle:
     """The working state of one scheduling cycle."""
@@ -164,9 +180,15 @@ class _SchedulingCycle:
         self._cluster = cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
-        self._needs_cycle = False
         self._profiling_demands: dict[ObjectKey, ProfilingDemand] = {}
+        self._skipped_gpus: dict[Hashable, Shortfall | None] = {}
         self._pods = PodIndex(cluster.state, cache)
+        leaving_nodes = frozenset(node for node, name in self._pods.leaving_slots if name.startswith("cpu")) - {
+            ANY_NODE
+        }
+        self._freed_nodes = leaving_nodes | cache.leaving_nodes
+        self._needs_cycle = self._freed_nodes != leaving_nodes
+        cache.leaving_nodes = leaving_nodes
         self._ranker = Ranker(cluster, self._pods, trust_spec_priority=scheduler.trust_spec_priority)
 
         if cluster.static_error is None:
@@ -208,6 +230,9 @@ class _SchedulingCycle:
         for key, draft in drafts.items():
             decision = self._complete(key, draft, allocation, frozen)
             decision = self._record_vacated(key, decision, allocation)
+            decision = replace(
+                decision, has_modest_default=self._has_modest_default(self._cluster.state.ensembles[key].uid)
+            )
             self._decisions[key] = self._complete_profiling(key, decision, allocation)
         return Decisions(self._decisions, self._build_overview())
 
@@ -222,7 +247,8 @@ class _SchedulingCycle:
         if decision.outcome is Outcome.FREEZE and not decision.scaling.is_sizing:  # sizing ends within a few cycles
             return self._prepare_fallback(record, draft) or draft
         if decision.shortage.message is not None and is_unproven(draft):
-            return self._prepare_fallback(record, draft.block_for_capacity(decision.shortage.message)) or draft
+            blocked = draft.block_for_capacity(decision.shortage.message, decision.shortage.remedy)
+            return self._prepare_fallback(record, blocked) or draft
         if should_wake_first(draft):
             return self._prepare_wake(record, draft) or draft
         return draft
@@ -354,7 +380,7 @@ class _SchedulingCycle:
         if rollout.effective_spec is not None:
             record = replace(record, document=rollout.effective_spec)
         constraints = self._build_constraints((namespace, record.name), spec)
-        offer = self._offers.get(spec, constraints)
+        offer = self._find_offer(record.uid, spec, constraints)
         rows = self._rows.get(namespace, spec, rollout.digests.values())
         measured, extensible = self._cache.get_profiles(namespace, self._cluster.profiles.get(namespace, ()), rows)
         table = add_estimates(measured, rollout.state.estimates)
@@ -377,11 +403,21 @@ class _SchedulingCycle:
             ),
             shortage=Shortage(supply=offer.supply),
         )
+        if missing and (
+            obstacle := explain_profiling_obstacle(get_stated_memory(spec), constraints, offer.kinds, self._capacity)
+        ):
+            decision = replace(decision, profiling=replace(decision.profiling, obstacle=obstacle))
         if rollout.candidate is not None or table is not measured:
             serving = (pod for pod in pods if pod.serving)
             held = (device for pod in serving for device in pod.devices)
             decision = self._add_new_models(namespace, decision, spec, (*held, *offer.kinds), measured)
         return Draft(decision, selection), _Context(record, constraints, offer, table, needed)
+
+    def _find_offer(self, uid: str, spec: EnsembleSpec, constraints: NodeConstraints) -> AvailableDevices:
+        has_devices = any(pod.serving and pod.bound for pod in self._pods.by_owner[uid])
+        if has_devices or spec.mode is Mode.PLAN_ONLY or not can_be_unpinned(spec, constraints, self._cluster):
+            return self._offers.get(spec, constraints)
+        return self._offers.get_with_future_nodes(spec, constraints)
 
     def _add_new_models(
         self, namespace: str, draft: Decision, spec: EnsembleSpec, devices: tuple[Device, ...], measured: ProfileTable
@@ -417,12 +453,12 @@ class _SchedulingCycle:
             return self._release_devices(draft, demand)
         kinds = list_planning_devices((d for replica in demand.held.values() for d in replica.devices), offer)
         if not kinds:
-            return draft.wait(explain_no_devices(context.constraints, self._capacity))
+            return draft.wait(*explain_no_devices(context.constraints, self._capacity))
         try:
             problem = self._cache.get_problem(demand, kinds, context.table, is_fallback=is_fallback)
             demand = add_legacy_problem(demand, kinds, context.table)
         except EnsembleError as error:
-            return draft.block_for_capacity(str(error))
+            return draft.block_for_capacity(context.describe_error(error))
         if demand.spec.transforms and problem.transform is None:  # it has their cost and the digests of their files
             return draft.block(BlockReason.WAITING, "waiting for the profile of the transforms")
         autoscaling = demand.spec.autoscaling
@@ -476,6 +512,7 @@ class _SchedulingCycle:
             running_profilers=list_running_profilers(profiling),
             leaving=frozenset(self._pods.leaving_slots),
             suspect_nodes=find_suspect_nodes(self._cluster),
+            freed_nodes=self._freed_nodes,
         )
 
         def allocate_once(attempt: list[DeviceRequest], busy: tuple[Device, ...]) -> Allocation:
@@ -489,12 +526,12 @@ class _SchedulingCycle:
         """Allocate again, with the other spec of each ensemble for which that keeps more replicas running."""
         fallbacks: dict[ObjectKey, Draft] = {}
         for key, draft in drafts.items():
-            message = explain_lack_of_capacity(key, draft, allocation, frozen)
+            shortfall = explain_lack_of_capacity(key, draft, allocation, frozen)
             if draft.deferred is not None and cannot_wake(draft, allocation):
                 fallbacks[key] = draft.deferred
-            elif message is not None:
+            elif shortfall is not None:
                 record = self._cluster.state.ensembles[key]
-                fallback = self._prepare_fallback(record, draft.block_for_capacity(message))
+                fallback = self._prepare_fallback(record, draft.block_for_capacity(*shortfall))
                 if fallback is not None:
                     fallbacks[key] = fallback
         if not fallbacks:
@@ -518,8 +555,8 @@ class _SchedulingCycle:
         demand, request = draft.request
         self._record_waiting(demand, allocation.grants.get(request.key), draft.decision.profiling)
         if key in frozen:
-            shortage = replace(draft.decision.shortage, nomination=frozen[key])
-            return draft.block_for_capacity(NO_CAPACITY).update(shortage=shortage).decision
+            shortage = replace(draft.decision.shortage, nomination=frozen[key].nomination)
+            return draft.block_for_capacity(*explain_frozen(frozen[key])).update(shortage=shortage).decision
         grant = allocation.grants[request.key]
         decision = self._apply_grant(draft.decision, demand, grant)
         if demand.spec.autoscaling is None or decision.outcome is Outcome.FALL_BACK:
@@ -660,7 +697,17 @@ class _SchedulingCycle:
             peak_rate=self._cluster.state.peak_rates.get(record.uid),
             vacated=memory.vacated - self._pods.stuck_slots,
             ready_pods=list_ready_pods(pods, pod_revision),
+            default_cpu_devices=self._get_default_cpu_devices(record.uid, spec),
+            can_be_unpinned=can_be_unpinned(spec, context.constraints, self._cluster),
         )
+
+    def _get_default_cpu_devices(self, uid: str, spec: EnsembleSpec) -> int:
+        return self._scheduler.default_cpu_devices if has_default_size(spec) and self._has_modest_default(uid) else 0
+
+    def _has_modest_default(self, uid: str) -> bool:
+        limit = self._scheduler.default_cpu_devices
+        history = self._cluster.spec_revisions.get(uid, ())
+        return limit > 0 and has_modest_default(history, self._pods.by_owner[uid], limit)
 
     def _add_quota(self, namespace: str, constraints: NodeConstraints) -> NodeConstraints:
         quota = self._quota_left.get(namespace)
@@ -726,9 +773,15 @@ class _SchedulingCycle:
         if draft.outcome is not Outcome.PLAN_ONLY:
             stranded, taken = find_stranded_replicas(demand, grant, self._pods.by_owner[demand.record.uid])
             memory.store_grant(demand.spec_revision, grant)
+        plans, pending = split_pending_plans(demand, grant)
+        kinds = {device.kind for plan in plans.values() for device in plan.devices}
+        is_on_cpu = kinds == {DeviceKind.CPU}
         placement = replace(
             draft.placement,
-            plans=grant.plans,
+            plans=plans,
+            pending=pending,
+            skipped_gpus=self._explain_skipped_gpus(demand.constraints) if is_on_cpu else None,
+            size_note=describe_default_size(demand) if is_on_cpu else None,
             gpu_members=memory.update_gpu_members({}) if demand.spec.devices.kinds is None else {},
             replaceable=grant.replaceable,
             sharing_note=grant.sharing_note,
@@ -737,6 +790,7 @@ class _SchedulingCycle:
         is_waiting = grant.waiting is not None or draft.blocker is not None
         shortage = Shortage(
             message=grant.waiting,
+            remedy=grant.remedy,
             supply=draft.shortage.supply if is_waiting else DeviceSupply(),
             preempted_by=memory.update_preemptor(demand.record, grant, self._names),
             nomination=grant.nomination,
@@ -744,6 +798,11 @@ class _SchedulingCycle:
             taken=taken,
         )
         return replace(draft, placement=placement, shortage=shortage)
+
+    def _explain_skipped_gpus(self, constraints: NodeConstraints) -> Shortfall | None:
+        if constraints.key not in self._skipped_gpus:
+            self._skipped_gpus[constraints.key] = explain_skipped_gpus(constraints, self._inventory.nodes)
+        return self._skipped_gpus[constraints.key]
 
     def _build_profiling_demand(self, key: ObjectKey, decision: Decision) -> ProfilingDemand | None:
         """Return None if the ensemble has nothing to profile."""
@@ -770,6 +829,8 @@ class _SchedulingCycle:
             is_waiting=self._cache.ensembles[record.uid].is_waiting,
             has_serving_pods=any(pod.serving for pod in self._pods.by_owner[record.uid]),
             is_plan_only=spec.mode is Mode.PLAN_ONLY,
+            stated_bytes=get_stated_memory(spec),
+            can_be_unpinned=can_be_unpinned(spec, constraints, self._cluster),
         )
 
     def _complete_profiling(self, key: ObjectKey, decision: Decision, allocation: Allocation) -> Decision:
@@ -846,7 +907,7 @@ def _collect_nodes(pods: Iterable[AdoptedPod]) -> set[str]:
         for device in pod.devices:
             if device.kind is not DeviceKind.SIMULATED:
                 nodes.add(device.node)
-    return nodes
+    return nodes - {ANY_NODE}
 
 
 def _check_against_served(selector: VersionSelector, spec: EnsembleSpec, hashes: SpecHashes | None) -> Blocker | None:
@@ -890,6 +951,8 @@ class Scheduler:
     trust_spec_priority: bool = False
     """Whether `spec.priority` counts across namespaces, instead of PriorityClasses."""
     policy: TenantPolicy = field(default_factory=TenantPolicy)
+    default_cpu_devices: int = 2
+    """See `ReplicaDemand.default_cpu_devices`."""
     gpu_images: tuple[CudaBuild, ...] = ()
     """See `NodeConstraints.gpu_images`."""
 

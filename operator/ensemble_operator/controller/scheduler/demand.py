@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count, islice
 
 from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec
+from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Replan, Strategy
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
-from ensemble_operator.controller.decision import Nomination, ObjectKey, StageRatios, have_ratios_drifted
+from ensemble_operator.controller.decision import ObjectKey, StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
+from ensemble_operator.controller.scheduler.relocation import resolve_planned_nodes
 from ensemble_operator.controller.scheduler.request import (
     NO_OVERHEAD,
     DeviceRequest,
@@ -35,15 +37,15 @@ from ensemble_operator.controller.scheduler.request import (
 from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, MILLIS
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import Node
-from ensemble_operator.inventory.pools import get_pod_group
+from ensemble_operator.inventory.node import Node, parse_quantity
+from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests.download_sidecar import compute_download_requests, select_download_secrets
 from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
-from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
+from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
-from ensemble_operator.planner import Plan, Problem, TransformStage
+from ensemble_operator.planner import Problem, TransformStage
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
 
@@ -141,6 +143,9 @@ class Demand:
     """The release of its pods' runtime, on which their sidecars depend."""
     legacy_problem: Problem | None = None
     """See `Holdings.legacy_problem`."""
+    default_cpu_devices: int = 0
+    """See `ReplicaDemand`, also for the next field."""
+    can_be_unpinned: bool = False
     updated_pod_revision: PodRevision | None = None
     """The revision of its pods, if they were updated in place to the current spec."""
 
@@ -215,6 +220,37 @@ def get_device_limit(spec: EnsembleSpec, problem: Problem, max_devices: int | No
     return max_devices or spec.devices.max or default
 
 
+def has_default_size(spec: EnsembleSpec) -> bool:
+    """Return whether a spec states nothing from which the size of a replica follows."""
+    return spec.devices.max is None and spec.objective.goal is Goal.THROUGHPUT and not spec.devices.simulated
+
+
+def has_modest_default(history: Iterable[SpecRevisionRecord], pods: Iterable[AdoptedPod], limit: int) -> bool:
+    """Return whether the default `limit` of CPU devices applies. An ensemble that began without one keeps its size."""
+    latest = max(history, key=lambda stored: stored.ordinal, default=None)
+    if latest is not None:
+        return latest.has_modest_default
+    return all(len(pod.devices) <= limit for pod in pods)
+
+
+def describe_default_size(demand: Demand) -> str | None:
+    """Return how to get larger CPU replicas, if the default gives them fewer devices than they have members."""
+    limit = demand.default_cpu_devices
+    if not 0 < limit < len(demand.spec.members):
+        return None
+    return f"a replica takes up to {limit} CPU devices by default; set spec.devices.max for more"
+
+
+def get_stated_memory(spec: EnsembleSpec) -> int | None:
+    """Return the bytes that `spec.placement.resources` requests for each pod, or None."""
+    stated = spec.placement.resources.requests.get("memory")
+    return parse_quantity(stated) if stated else None
+
+
+def _get_least_pod_bytes(spec: EnsembleSpec) -> int:
+    return min(PROCESSES_BYTES, get_stated_memory(spec) or PROCESSES_BYTES)
+
+
 @dataclass(frozen=True, slots=True)
 class MovableReplicas:
     """The ready replicas that may be moved for the sake of others."""
@@ -266,17 +302,20 @@ def build_request(
         gpu_members=_gpu_only_members(demand) if spec.devices.kinds is None else {},
         observed_rate=demand.observed_rate and demand.observed_rate * rows_per_item,
         peak_rate=demand.peak_rate,
+        default_cpu_devices=demand.default_cpu_devices,
+        can_be_unpinned=demand.can_be_unpinned,
         gpu_processes=len(problem.members) if has_process_per_member else 1,
     )
     # A pod with a share requests the host cores for one GPU, whatever its replica may grow to.
     gpus_only = DeviceKind.CPU not in demand.constraints.kinds and not demand.constraints.sharing
     host = HostResources(
         pod_millis=GPU_MILLIS * replicas.max_devices if gpus_only else 0,
-        pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
+        pod_bytes=_get_least_pod_bytes(spec),
         gpu_millis=0 if gpus_only else GPU_MILLIS,
         gpu_exclusive_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
         overhead=compute_pod_overhead(demand, problem.transform),
         compute_memory=compute_memory,
+        stated_millis=parse_quantity(spec.placement.resources.requests.get("cpu", 0), per=MILLIS),
     )
     moves = MovePolicy(
         surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
@@ -404,7 +443,7 @@ def find_held_devices(
     held = resolve_planned_nodes(granted, pods) if granted is not None else {}
     outdated, up_to_date = set[int](), set(held)
     sets: dict[int, dict[tuple[str, str], list[AdoptedPod]]] = defaultdict(lambda: defaultdict(list))
-    for pod in pods:
+    for pod in _exclude_obsolete_pending(pods, (pod_revision, spec_revision)):
         if pod.serving and pod.replica not in held and (granted is None or pod.replica in replicas):
             sets[pod.replica][pod.pod_revision, pod.plan].append(pod)
     for replica, by_replica in sets.items():
@@ -416,6 +455,15 @@ def find_held_devices(
         elif all(pod.spec_revision in ("", spec_revision) for pod in own):
             up_to_date.add(replica)
     return HeldDevices(held, frozenset(outdated), frozenset(up_to_date))
+
+
+def _exclude_obsolete_pending(
+    pods: Iterable[AdoptedPod], revisions: tuple[PodRevision, SpecRevision]
+) -> Iterator[AdoptedPod]:
+    """Skip the unscheduled, unpinned pods of other revisions. They hold nothing that a successor could use."""
+    for pod in pods:
+        if (pod.pod_revision, pod.spec_revision) == revisions or not is_unscheduled(pod.devices):
+            yield pod
 
 
 def _rank_pod_set(
@@ -448,7 +496,7 @@ def find_stranded_replicas(
 
     A replica in a rollout may lose the devices of its new pods while its old pods keep serving.
     """
-    lost = demand.replica_indices - grant.plans.keys() - grant.stranded.keys()
+    lost = demand.replica_indices.difference(grant.plans, grant.pending, grant.stranded)
     if not lost:
         return frozenset(grant.stranded), frozenset()
     taken = frozenset((d.node, d.name) for replica in lost & demand.held.keys() for d in demand.held[replica].devices)
@@ -461,50 +509,11 @@ def find_stranded_replicas(
     return frozenset(grant.stranded) | stay, taken
 
 
-def resolve_planned_nodes(replicas: Mapping[int, Replica], pods: Iterable[AdoptedPod]) -> dict[int, Replica]:
-    """Return the granted replicas with planned nodes replaced by the nodes that their pods were scheduled on."""
-    if not any(device.awaits for replica in replicas.values() for device in replica.devices):
-        return dict(replicas)
-    scheduled = (pod for pod in pods if pod.bound)
-    nodes = {get_pod_group(device): device.node for pod in scheduled for device in pod.devices}
-    return {number: _resolve_replica(replica, nodes) for number, replica in replicas.items()}
-
-
-def _resolve_replica(replica: Replica, nodes: Mapping[str, str]) -> Replica:
-    actual_nodes = {}
-    for device in replica.devices:
-        if device.awaits and get_pod_group(device) in nodes:
-            actual_nodes[device.node] = nodes[get_pod_group(device)]
-    if not actual_nodes:
-        return replica
-
-    devices = tuple(_resolve_device(device, actual_nodes) for device in replica.devices)
-    running = {}
-    for (node, device_name, member), batch_size in replica.running.items():
-        running[actual_nodes.get(node, node), device_name, member] = batch_size
-    plan = _resolve_plan(replica.plan, actual_nodes) if replica.plan else None
-    return Replica(devices, running, plan)
-
-
-def _resolve_plan(plan: Plan, actual_nodes: Mapping[str, str]) -> Plan:
-    problem = plan.problem
-    companions = {
-        (actual_nodes.get(node, node), name): _resolve_device(d, actual_nodes)
-        for (node, name), d in problem.companions.items()
-    }
-    devices = tuple(_resolve_device(device, actual_nodes) for device in problem.devices)
-    return replace(plan, problem=replace(problem, devices=devices, companions=companions, running={}))
-
-
-def _resolve_device(device: Device, actual_nodes: Mapping[str, str]) -> Device:
-    return replace(device, node=actual_nodes[device.node], awaits=()) if device.node in actual_nodes else device
-
-
 def allocate_rolling(
     requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]],
     taken: Iterable[Device],
     allocate: Callable[[list[DeviceRequest], tuple[Device, ...]], Allocation],
-) -> tuple[Allocation, dict[ObjectKey, Nomination | None]]:
+) -> tuple[Allocation, dict[ObjectKey, Grant]]:
     """Allocate devices, with surge for rollouts.
 
     Outdated replicas are first planned on other devices, then in place. If neither fits, the ensemble is frozen, and
@@ -515,11 +524,11 @@ def allocate_rolling(
         allocate: Runs one allocation for some requests, given the devices that none of them holds.
 
     Returns:
-        The allocation, and the frozen ensembles, each with the preemption that would help it.
+        The allocation, and the frozen ensembles, each with the result of its last attempt.
     """
     managed = {(d.node, d.name): d for d in taken if d.kind is not DeviceKind.SIMULATED}
     surge = {key for key, (demand, _) in requests.items() if _can_surge(demand)}
-    frozen: dict[ObjectKey, Nomination | None] = {}
+    frozen: dict[ObjectKey, Grant] = {}
     for _ in range(_MAX_ATTEMPTS):
         attempt = []
         for key, (demand, request) in requests.items():
@@ -532,13 +541,13 @@ def allocate_rolling(
             if key in frozen:
                 continue
             grant = allocation.grants[request.key]
-            if demand.outdated <= grant.plans.keys():
+            if demand.outdated <= {*grant.plans, *grant.pending}:
                 continue
             if key in surge:
                 surge.remove(key)
                 needs_retry = True
             elif grant.preempted_by is None:  # freezing a preempted ensemble would give it its devices back
-                frozen[key] = grant.nomination
+                frozen[key] = grant
                 needs_retry = True
         if not needs_retry:
             break

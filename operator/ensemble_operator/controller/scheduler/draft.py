@@ -6,17 +6,25 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from ensemble_operator.controller.decision import Blocker, BlockReason, Decision, Nomination, ObjectKey, Outcome
+from ensemble_operator.controller.decision import (
+    Blocker,
+    BlockReason,
+    Decision,
+    ObjectKey,
+    Outcome,
+    Shortfall,
+)
 from ensemble_operator.controller.rollout.versions import Selection
-from ensemble_operator.controller.scheduler.allocation import Allocation
+from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.demand import Demand
 from ensemble_operator.controller.scheduler.request import DeviceRequest
+from ensemble_operator.planner import Plan
 
 NO_CAPACITY = "no capacity for the new revision; the current one keeps serving"
 WAKING = "the last good revision wakes the ensemble, and the change then rolls out"
 
-Frozen = Mapping[ObjectKey, Nomination | None]
-"""The ensembles whose new revision does not fit, each with the preemption that would help it."""
+Frozen = Mapping[ObjectKey, Grant]
+"""The ensembles whose new revision does not fit, each with the result of its last attempt."""
 
 
 class DraftRequest(NamedTuple):
@@ -42,18 +50,20 @@ class Draft:
         """Return the draft with other fields of the decision."""
         return replace(self, decision=replace(self.decision, **fields))
 
-    def block(self, reason: BlockReason, message: str) -> Draft:
+    def block(self, reason: BlockReason, message: str, remedy: str = "") -> Draft:
         """Return the draft of a spec that cannot be planned."""
         outcome = Outcome.PLAN_ONLY if self.decision.outcome is Outcome.PLAN_ONLY else Outcome.FREEZE
-        return Draft(replace(self.decision, outcome=outcome, blocker=Blocker(reason, message)), self.selection)
+        return Draft(replace(self.decision, outcome=outcome, blocker=Blocker(reason, message, remedy)), self.selection)
 
-    def block_for_capacity(self, message: str) -> Draft:
+    def block_for_capacity(self, message: str, remedy: str = "") -> Draft:
         """Return the draft of a spec that does not fit. While profiles are missing, it may still come to fit."""
-        return self.block(BlockReason.WAITING if self.decision.profiling.missing else BlockReason.NO_CAPACITY, message)
+        if self.decision.profiling.missing:
+            return self.block(BlockReason.WAITING, message)
+        return self.block(BlockReason.NO_CAPACITY, message, remedy)
 
-    def wait(self, message: str) -> Draft:
+    def wait(self, message: str, remedy: str = "") -> Draft:
         """Return the draft of a spec that no device can serve."""
-        return self.update(shortage=replace(self.decision.shortage, message=message))
+        return self.update(shortage=replace(self.decision.shortage, message=message, remedy=remedy))
 
 
 def is_unproven(draft: Draft) -> bool:
@@ -75,18 +85,34 @@ def cannot_wake(draft: Draft, allocation: Allocation) -> bool:
     return grant is None or (not grant.plans and grant.nomination is None)
 
 
-def explain_lack_of_capacity(key: ObjectKey, draft: Draft, allocation: Allocation, frozen: Frozen) -> str | None:
+def explain_lack_of_capacity(key: ObjectKey, draft: Draft, allocation: Allocation, frozen: Frozen) -> Shortfall | None:
     """Return why a spec leaves replicas without devices, if the last good spec might do better."""
     if draft.request is None:
         return None
     if key in frozen:
-        return NO_CAPACITY if frozen[key] is None else None  # a preemption is about to free the devices
+        is_preempting = frozen[key].nomination is not None
+        return None if is_preempting else explain_frozen(frozen[key])
     demand, request = draft.request
     grant = allocation.grants[request.key]
     if grant.waiting is None or grant.nomination is not None or not is_unproven(draft):
         return None
     # An autoscaler may want more replicas than any spec has devices for.
-    return None if demand.spec.autoscaling is not None and grant.plans else grant.waiting
+    return None if demand.spec.autoscaling is not None and grant.plans else Shortfall(grant.waiting, grant.remedy)
+
+
+def explain_frozen(grant: Grant) -> Shortfall:
+    """Return why a new revision fits neither beside the current one nor in its place."""
+    return Shortfall(f"{NO_CAPACITY}: {grant.waiting}" if grant.waiting else NO_CAPACITY, grant.remedy)
+
+
+def split_pending_plans(demand: Demand, grant: Grant) -> tuple[dict[int, Plan], dict[int, Plan]]:
+    """Return `PlacementDecision.plans` and `pending`. The Pending successor of a ready pod is part of the rollout."""
+    serving = {pod.replica for pod in demand.ready_pods}
+    plans = dict(grant.plans)
+    pending: dict[int, Plan] = {}
+    for index, plan in grant.pending.items():
+        (plans if index in serving else pending)[index] = plan
+    return plans, pending
 
 
 def count_replicas(draft: Draft, allocation: Allocation) -> int:
@@ -94,5 +120,5 @@ def count_replicas(draft: Draft, allocation: Allocation) -> int:
     if draft.request is None:
         plans = draft.decision.placement.plans
     else:
-        plans = allocation.grants[draft.request.device_request.key].plans
+        plans, _ = split_pending_plans(draft.request.demand, allocation.grants[draft.request.device_request.key])
     return len(plans) + len(draft.decision.shortage.stranded)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from copy import copy as shallow_copy
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -13,9 +13,14 @@ from typing import NamedTuple
 from ensemble_operator.api.cpu_types import make_cpu_type
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.quota import get_gpu_quota_name
-from ensemble_operator.controller.scheduler.request import DeviceRequest, PodOverhead
+from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
-from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
+from ensemble_operator.inventory.cpu import (
+    MILLIS,
+    build_cpu_devices,
+    count_cores,
+    get_memory_ceiling,
+)
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Occupant
 from ensemble_operator.inventory.usage import PodUsage
@@ -68,11 +73,17 @@ class Ledger:
     """Tracks the free resources of each node. GPUs are discrete, and CPU devices are carved from free cores."""
 
     def __init__(self, inventory: Inventory, pods: Iterable[PodUsage] = ()) -> None:
-        """Start with nothing allocated. The memory of our `pods` counts as free for a plan that replaces them."""
+        """Start with nothing allocated. The memory that our `pods` request is booked and freed with their devices."""
         self._pods_by_slot: dict[Slot, PodUsage] = {}
+        self._requested_bytes: Counter[Slot] = Counter()
         for pod in pods:
-            for slot in pod.holds or ():
-                self._pods_by_slot[slot] = pod
+            slots = pod.holds or ()
+            for node, name in slots:
+                self._pods_by_slot[node, name] = pod
+                part = pod.requests.get("memory", 0) // len(slots)
+                slot = node, pod.share_name or name
+                self._requested_bytes[slot] = max(part, self._requested_bytes[slot])
+        self._booked_bytes: dict[Slot, int] = {}
         self.nodes: Mapping[str, Node] = {node.name: node for node in inventory.nodes}
         self._gpus = {node.name: {device.name: device for device in node.devices} for node in inventory.nodes}
         self._kinds = {node.name: _count_by_class(node.devices) for node in inventory.nodes}
@@ -96,6 +107,7 @@ class Ledger:
         other._offers = {key: dict(offers) for key, offers in self._offers.items()}
         other._stale = {key: set(nodes) for key, nodes in self._stale.items()}
         other._totals, other.shared_gpus = dict(self._totals), dict(self.shared_gpus)
+        other._booked_bytes = dict(self._booked_bytes)
         return other
 
     def claim(self, devices: Iterable[Device]) -> tuple[Device, ...]:
@@ -112,7 +124,8 @@ class Ledger:
                 if device.name in self._cpu_names[device.node]:
                     continue
                 self.take([device])
-                claimed.append(device)
+                ceiling = max(device.memory_bytes, get_memory_ceiling(self.nodes[device.node]))
+                claimed.append(replace(device, memory_bytes=ceiling))
             elif device.share is not None:
                 claimed += self._claim_share(device)
             elif (existing := self._gpus[device.node].get(device.name)) is not None and _is_same_gpu(existing, device):
@@ -154,7 +167,7 @@ class Ledger:
             else:
                 del self._gpus[device.node][device.name]
                 self._kinds[device.node][device_class(device)] -= 1
-            self._invalidate(device.node)
+            self._set_booked_bytes(device, self._requested_bytes[device.node, device.name])
 
     def release(self, devices: Iterable[Device]) -> None:
         """Release devices."""
@@ -173,23 +186,38 @@ class Ledger:
                 self._gpus[device.node][device.name] = device
                 kinds, kind = self._kinds[device.node], device_class(device)
                 kinds[kind] = kinds.get(kind, 0) + 1
-            self._invalidate(device.node)
+            self._set_booked_bytes(device, 0)
 
     def is_idle(self, node: str) -> bool:
         """Return whether all devices of a node are free."""
         return len(self._gpus[node]) == len(self.nodes[node].devices) and not self._cpu_names[node]
 
-    def book(self, node: str, millis: int, size: int) -> None:
-        """Book millicores and bytes that a pod requests besides its devices. Negative values release them."""
+    def book_millis(self, node: str, millis: int) -> None:
+        """Book millicores that a pod requests besides its devices. A negative value releases them."""
         self._millis[node] -= millis
-        self._bytes[node] -= size
         self._invalidate(node)
 
-    def add_pods(self, nodes: Iterable[str], overhead: PodOverhead) -> None:
-        """Book a new pod on each node."""
+    def book_memory(self, devices: Sequence[Device], size: int) -> None:
+        """Raise the memory that is booked with the allocated devices of one pod to `size` bytes."""
+        first = devices[0]
+        missing = max(0, size - self.get_booked_bytes(devices))
+        self._set_booked_bytes(first, self.get_booked_bytes([first]) + missing)
+
+    def get_booked_bytes(self, devices: Iterable[Device]) -> int:
+        """Return the host memory that becomes free with these devices."""
+        return sum(self._booked_bytes.get((device.node, device.name), 0) for device in devices)
+
+    def _set_booked_bytes(self, device: Device, size: int) -> None:
+        slot = device.node, device.name
+        self._bytes[device.node] += self._booked_bytes.get(slot, 0) - size
+        self._booked_bytes[slot] = size
+        self._invalidate(device.node)
+
+    def add_pods(self, nodes: Iterable[str], millis: int) -> None:
+        """Book a new pod on each node, with the millicores that it requests besides its devices."""
         for node in nodes:
             self._pods[node] -= 1
-            self.book(node, overhead.millis, overhead.memory_bytes)
+            self.book_millis(node, millis)
 
     def has_capacity(self, node: str, millis: int, size: int) -> bool:
         """Return whether a node has this many millicores and bytes free."""
@@ -206,10 +234,12 @@ class Ledger:
             millis, size = millis + occupant.millis, size + occupant.memory_bytes
         return millis, size
 
-    def get_replaced_bytes(self, node: str, devices: Iterable[Device]) -> int:
-        """Return the memory that becomes free on a node when our current pods on these devices terminate."""
-        found = (self._pods_by_slot.get((node, device.name)) for device in devices if device.node == node)
-        return sum({(pod.namespace, pod.name): pod.beyond.get("memory", 0) for pod in found if pod}.values())
+    def has_stated_cpu(self, request: DeviceRequest, node: str, replaced: Iterable[Device] = ()) -> bool:
+        """Return whether a node meets the spec's CPU request, once our pod on the `replaced` devices is gone."""
+        free_millis, _ = self.get_free(node, request.constraints)
+        pods = (self._pods_by_slot.get(device.gpu_slot) for device in replaced if device.node == node)
+        freed_millis = max((pod.requests.get("cpu", 0) for pod in pods if pod is not None), default=0)
+        return request.host.stated_millis <= max(0, free_millis) + freed_millis
 
     def is_used_by(self, slot: Slot, namespace: str) -> bool:
         """Return whether one of our pods in the namespace holds the device, or a share of it."""
@@ -255,11 +285,9 @@ class Ledger:
                 count = min(count, constraints.gpu_quotas.get(kind.quota_name, count), *limits)
                 if count > 0 and kind.type not in unsupported:
                     found[kind] = count
-        memory = compute_memory_per_core(self.nodes[node]) if DeviceKind.CPU in constraints.kinds else 0
-        memory *= constraints.cores_per_device
-        if memory > 0:
-            cores = (left - millis) // (MILLIS * constraints.cores_per_device)
-            count = min(cores, (free_bytes - size) // memory)
+        memory = get_memory_ceiling(self.nodes[node]) if DeviceKind.CPU in constraints.kinds else 0
+        if memory > 0 and free_bytes >= size:
+            count = (left - millis) // (MILLIS * constraints.cores_per_device)
             if count > 0:
                 type_ = make_cpu_type(constraints.cores_per_device, self.nodes[node].labels)
                 found[DeviceClass(DeviceKind.CPU, type_, memory)] = count
@@ -296,6 +324,8 @@ class Ledger:
         millis = host.pod_millis + host.overhead.millis
         size = host.pod_bytes + host.overhead.memory_bytes
         offers = self.offers(request.constraints, millis, size, host.gpu_millis)
+        if host.stated_millis:
+            offers = {name: offer for name, offer in offers.items() if self.has_stated_cpu(request, name)}
         if not request.avoided_nodes:
             return offers
         return {name: offer for name, offer in offers.items() if name not in request.avoided_nodes}
@@ -317,8 +347,7 @@ class Ledger:
             if kind.kind is DeviceKind.CPU:
                 held = self._cpu_names[node]
                 own, cores = self.nodes[node], constraints.cores_per_device
-                space = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
-                picked += build_cpu_devices(own, cores, **space, held=held, limit=count)
+                picked += build_cpu_devices(own, cores, free_millis=count * cores * MILLIS, held=held)
             else:
                 alike = (device for device in self._gpus[node].values() if device_class(device) == kind)
                 picked += sorted(alike, key=self._rank_gpu)[:count]
@@ -339,7 +368,6 @@ class Ledger:
 
     def _adjust_cpu(self, device: Device, sign: int) -> None:
         self._millis[device.node] += sign * count_cores(device) * MILLIS
-        self._bytes[device.node] += sign * device.memory_bytes
 
 
 def _count_by_class(devices: Iterable[Device]) -> dict[DeviceClass, int]:

@@ -59,6 +59,8 @@ class _Entry:
     fault: NodeFault
     backoff: float
     until: float
+    pod_created: str
+    """When the failed pod was created."""
 
 
 class NodeFaults:
@@ -81,8 +83,11 @@ class NodeFaults:
             slow: The symptoms of the slow pods, by UID.
         """
         self._updated = now
+        working: dict[str | None, list[ManagedPod]] = defaultdict(list)
         gone = set(self._suspects)
         for pod in pods:
+            if pod.is_available and pod.is_head:
+                working[pod.owner].append(pod)
             gone.discard(pod.uid)
             symptom = (slow or {}).get(pod.uid) or diagnose(pod, self._pool_seconds)
             if symptom is not None and not self._is_touring(pod, symptom):
@@ -91,6 +96,9 @@ class NodeFaults:
                 self._review(pod, now)
         for uid in gone:
             self._start_backoff(self._suspects.pop(uid), now)
+        for (owner, node), entry in self._entries.items():
+            if entry.fault.reason is not None and any(_is_witness(pod, node, entry) for pod in working[owner]):
+                entry.fault = replace(entry.fault, has_worked_elsewhere=True)
         return self._list_faults(now)
 
     def observe_ended(self, pods: Iterable[ManagedPod], now: float) -> None:
@@ -181,8 +189,9 @@ class NodeFaults:
                     continue
                 if fault.reason is None:  # nor may an unknown cause hide a known one
                     fault = replace(fault, reason=before.fault.reason, message=before.fault.message)
+                fault = replace(fault, has_worked_elsewhere=before.fault.has_worked_elsewhere)
             backoff = _compute_backoff(symptom, before)
-            self._entries[key] = _Entry(fault, backoff, now + backoff)
+            self._entries[key] = _Entry(fault, backoff, now + backoff, suspect.pod.created)
 
     def _start_backoff(self, suspect: _Suspect, now: float) -> None:
         for key in suspect.keys:
@@ -206,6 +215,15 @@ class NodeFaults:
             elif now > entry.until + _RETENTION_SECONDS:
                 del self._entries[key]
         return faults
+
+
+def _is_witness(pod: ManagedPod, node: str, entry: _Entry) -> bool:
+    """Return whether a ready pod shows that a fault came from its node, and not from the spec or a shared service."""
+    has_failed_too = pod.ended is not None and pod.ended.exit_code != 0
+    if pod.node == node or has_failed_too or entry.fault.pod_revision not in ("", pod.revision):
+        return False
+    # An older pod may have started before a key expired or a file was deleted.
+    return entry.fault.reason is FaultReason.START_ERROR or pod.created >= entry.pod_created
 
 
 def _compute_backoff(symptom: Symptom, before: _Entry | None) -> float:

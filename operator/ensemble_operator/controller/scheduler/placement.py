@@ -18,6 +18,7 @@ from ensemble_operator.inventory.constraints import NodeConstraints, explain_uns
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
+from ensemble_operator.manifests.resources import PROCESSES_BYTES, TORCH_BYTES
 from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.planner.variants.partitioning import split_pair_type
@@ -169,21 +170,13 @@ def find_memory_shortfall(
 
     `held` are the replica's current devices, if the ledger still counts them and their pods as allocated.
     """
-    for node, needed in request.host.compute_memory(placed).items():
+    for node, needed in request.host.get_pod_memory(placed).items():
         occupied = any(ledger.get_occupant(device) for device in placed.devices if device.node == node)
         _, free = ledger.get_free(node, request.preempting_constraints if occupied else request.constraints)
-        free += ledger.get_replaced_bytes(node, placed.devices) + compute_booked_bytes(request, node, held)
+        free += ledger.get_booked_bytes(device for device in held if device.node == node)
         if needed > free:
             return MemoryShortfall(needed, max(0, free))
     return None
-
-
-def compute_booked_bytes(request: DeviceRequest, node: str, devices: Iterable[Device]) -> int:
-    """Return the memory that the ledger books on a node for a replica's devices and its pod's fixed overhead."""
-    here = [device for device in devices if device.node == node]
-    if not here:
-        return 0
-    return request.host.pod_bytes + sum(device.memory_bytes for device in here if device.kind is DeviceKind.CPU)
 
 
 def fit_host_memory(
@@ -208,8 +201,7 @@ def fit_host_memory(
         else:
             needed, free = (size // 2**20 for size in shortfall)
             raise HostMemoryError(
-                f"its pod needs {needed:,} MiB of host memory, and the best node has {free:,} MiB free; allow smaller "
-                "batch sizes, use larger nodes, or set the memory in spec.placement.resources"
+                f"its pod needs {needed:,} MiB of host memory, and the best node has {free:,} MiB free"
             )
     return placed
 
@@ -500,7 +492,10 @@ def _device_choices(
     If members must share devices, also yield those that they fill least, since CPU memory may hold what a GPU cannot.
     """
     orders: list[Callable[[DeviceClass], tuple[object, ...]]]
-    orders = [lambda k: (-speeds[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -speeds[k], k)]
+    orders = [
+        lambda k: (-speeds[k], k.kind is DeviceKind.CPU, -k.memory_bytes, k),
+        lambda k: (k.kind is DeviceKind.CPU, -k.memory_bytes, -speeds[k], k),
+    ]
     if request.demand.max_devices < len(request.members):
         filled = {kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in speeds}
         orders.append(lambda k: (filled[k], -speeds[k], k))
@@ -588,10 +583,19 @@ def _pick_across_nodes(
             of, key=lambda n: (ledger.nodes[n].pool is not None, ranking(n)[0], -of[n].total(), ranking(n)[1], n)
         )
         taken = Counter(sorted(of[node].elements(), key=lambda kind: (kind.kind is DeviceKind.CPU, kind))[:per_node])
-        picked += ledger.pick(node, taken, request.constraints)
+        picked += (_limit_to_free_memory(request, ledger, d) for d in ledger.pick(node, taken, request.constraints))
         missing -= taken
         del left[node]
     return picked
+
+
+def _limit_to_free_memory(request: DeviceRequest, ledger: Ledger, device: Device) -> Device:
+    """Give a shard's CPU device the memory that its node has free for members, so that the planner spreads them."""
+    if device.kind is not DeviceKind.CPU:
+        return device
+    _, free_bytes = ledger.get_free(device.node, request.constraints)
+    for_members = free_bytes - PROCESSES_BYTES - TORCH_BYTES - request.host.overhead.memory_bytes
+    return replace(device, memory_bytes=max(1, for_members))
 
 
 def _available_subset(request: DeviceRequest, offer: Offer, missing: Counter[DeviceClass]) -> Counter[DeviceClass]:
@@ -616,7 +620,10 @@ def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement
     useful = {kind: count for kind, count in free.items() if kind in speeds}
     if not useful:
         return False
-    if len(placed.devices) < request.demand.max_devices and sum(useful.values()) > len(placed.devices):
+    limit = request.demand.max_devices
+    if all(kind.kind is DeviceKind.CPU for kind in speeds):
+        limit = request.demand.default_cpu_devices or limit
+    if len(placed.devices) < limit and sum(useful.values()) > len(placed.devices):
         return True
     return max(speeds[kind] for kind in useful) > min((speeds.get(kind, 0.0) for kind in has), default=0.0)
 
@@ -645,24 +652,25 @@ def place_replica(
     if request.rank.pod_priority is None or not scale_up:
         return _place_on_free(request, ledger, siblings, running, solve, scale_up=scale_up)
     with suppress(EnsembleError):
-        if _uses_gpus(_place_on_free(request, ledger, siblings, running, solve, scale_up=False)):
+        if uses_gpus(_place_on_free(request, ledger, siblings, running, solve, scale_up=False)):
             return _place_on_free(request, ledger, siblings, running, solve, scale_up=True)
     for max_devices in doubling_sizes(request.demand.max_devices):  # preempt few pods
         modest = replace(request.with_max_devices(max_devices), constraints=request.preempting_constraints)
         with suppress(EnsembleError):
             placed = _place_on_free(modest, ledger, siblings, running, solve, scale_up=False)
-            if _uses_gpus(placed):
+            if uses_gpus(placed):
                 return placed
     return _place_on_free(request, ledger, siblings, running, solve, scale_up=True)
 
 
-def _uses_gpus(placed: ReplicaPlacement) -> bool:
+def uses_gpus(placed: ReplicaPlacement) -> bool:
+    """Return whether any device of a placement is a GPU."""
     return any(device.kind is DeviceKind.GPU for device in placed.devices)
 
 
-def doubling_sizes(max_devices: int) -> Iterator[int]:
-    """Yield 1, 2, 4, ... and finally `max_devices`."""
-    size = 1
+def doubling_sizes(max_devices: int, first: int = 1) -> Iterator[int]:
+    """Yield `first`, twice as many, and so on, and finally `max_devices`."""
+    size = first
     while size < max_devices:
         yield size
         size *= 2
@@ -789,7 +797,7 @@ def _is_as_suitable(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlace
     """Return whether a node admits a replica's pod, and is no less preferred than its current one."""
     constraints = request.constraints
     node = ledger.nodes[target]
-    if constraints.requires_gpu(node) and not _uses_gpus(placed):
+    if constraints.requires_gpu(node) and not uses_gpus(placed):
         return False
     (source,) = placed.nodes
     return constraints.score_preference(node) >= constraints.score_preference(ledger.nodes[source])

@@ -33,7 +33,8 @@ from ensemble_operator.controller.scheduler.transforms import needs_gpu_node
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.profiling import GPU_PROFILER_BYTES
+from ensemble_operator.inventory.unpinned import is_unscheduled
+from ensemble_operator.manifests.profiling import compute_profiler_bytes
 from ensemble_operator.planner import PlanMember, Problem
 from ensemble_operator.planner.variants.partitioning import split_pair_type
 from ensemble_operator.profiles.profile import Point, Profile
@@ -67,6 +68,10 @@ class ProfilingDemand:
     """Whether it did not fit on the profiled types in the last cycle."""
     has_serving_pods: bool
     is_plan_only: bool
+
+    stated_bytes: int | None
+    """The memory request in `spec.placement.resources`."""
+    can_be_unpinned: bool
 
     @property
     def failed_pods(self) -> set[str]:
@@ -177,6 +182,9 @@ def _is_stuck(pod: ManagedPod, demand: ProfilingDemand) -> bool:
         return False
     if pod.node:
         return pod.problem is not None and pod.uid in demand.failed_pods
+    if is_unscheduled(pod.devices):
+        # An edit of the tolerations or the selector keeps the pod's name, so it moves once a node has capacity.
+        return pod.reason == "Unschedulable"
     return any(device.node in demand.avoided_nodes for device in pod.devices)
 
 
@@ -190,7 +198,7 @@ def _build_request(demand: ProfilingDemand, profile: MissingProfile) -> DeviceRe
     types = split_pair_type(profile.device_type)
     has_gpu = not is_cpu_type(types[0])
     host = HostResources(
-        pod_bytes=GPU_PROFILER_BYTES if has_gpu else 0,
+        pod_bytes=demand.stated_bytes or compute_profiler_bytes(types),
         gpu_millis=GPU_MILLIS,
         gpu_exclusive_millis=GPU_EXCLUSIVE_MILLIS,
         overhead=demand.injected,
@@ -198,7 +206,9 @@ def _build_request(demand: ProfilingDemand, profile: MissingProfile) -> DeviceRe
     return DeviceRequest(
         key=demand.key,
         problem=_build_problem(types),
-        demand=ReplicaDemand(max_devices=len(types), min_devices=len(types), is_profiler=True),
+        demand=ReplicaDemand(
+            max_devices=len(types), min_devices=len(types), is_profiler=True, can_be_unpinned=demand.can_be_unpinned
+        ),
         constraints=replace(demand.constraints, priority=None),
         rank=replace(demand.rank, pod_priority=demand.rank.pod_priority if has_gpu else None),
         host=host,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from ensemble_operator.api.cpu_types import is_cpu_type, to_generic_type
+from ensemble_operator.api.cpu_types import is_cpu_type, make_cpu_type, to_generic_type
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import (
@@ -25,6 +25,7 @@ from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.simulated import build_simulated_devices
+from ensemble_operator.inventory.unpinned import build_unscheduled_device, is_unscheduled
 from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.profile_completion import add_missing_parts
 from ensemble_operator.manifests.profiling import (
@@ -73,6 +74,17 @@ class DeviceCatalog:
         if constraints.key not in self._known:
             self._known[constraints.key] = self._compute(constraints)
         return self._known[constraints.key]
+
+    def get_with_future_nodes(self, spec: EnsembleSpec, constraints: NodeConstraints) -> AvailableDevices:
+        """Like `get`. If no node has a device, assume that an autoscaler adds one with cores like the others."""
+        offer = self.get(spec, constraints)
+        can_run_on_cpu = all(DeviceKind.CPU in spec.get_device_kinds(member) for member in spec.members)
+        if offer.kinds or offer.ahead or not can_run_on_cpu:
+            return offer
+        usable = (node for node in self._existing.nodes if explain_unschedulable(node, constraints) is None)
+        node_labels = next((node.labels for node in usable), dict[str, str]())
+        device = build_unscheduled_device(0, make_cpu_type(constraints.cores_per_device, node_labels))
+        return replace(offer, kinds=(device,))
 
     def find_dry_types(self, constraints: NodeConstraints, avoided_nodes: Collection[str]) -> set[str]:
         """Return the device types that only avoided planned nodes would provide."""
@@ -208,6 +220,8 @@ def _add_pod_state(missing: MissingProfile, cluster: ClusterIndex, namespace: st
     pod = cluster.managed_pods.get(namespace, {}).get(missing.pod)
     if pod is None:
         return missing
+    if is_unscheduled(pod.devices) and pod.reason == "Unschedulable":
+        return replace(missing, measuring=True, problem=f"NoDeviceToMeasureOn: {pod.problem}")
     pool = awaited_pool(pod)
     return replace(missing, measuring=True, problem=pod.problem if pool is None else None, awaited_pool=pool)
 

@@ -17,6 +17,7 @@ from ensemble_operator.inventory.cpu import MILLIS, compute_pod_millis, count_co
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.slices import DriverSchema
+from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.inventory.usage import DeviceId
 from ensemble_operator.manifests.resource_limits import CPU, DEVICE_QUOTA_SUFFIX, ResourceLimits, merge_limits
 from ensemble_runtime.config import DeviceKind
@@ -146,7 +147,7 @@ class QuotaLedger:
         if not request.constraints.gpu_quotas and request.constraints.millis is None:
             return
         namespace = request.namespace
-        new = [device for device in devices if (device.node, device.name) not in request.holdings.pod_slots]
+        new = [device for device in devices if not _has_pod(request, device)]
         gpus = [device for device in new if device.kind is DeviceKind.GPU]
         for gpu in gpus:
             has_shared_claim = gpu.share is not None and gpu.driver is not None
@@ -178,3 +179,8 @@ class QuotaLedger:
             if left < device_millis + request.host.pod_millis + request.host.overhead.millis:
                 millis = left
         return replace(request, constraints=replace(constraints, gpu_quotas=gpu_quotas, millis=millis))
+
+
+def _has_pod(request: DeviceRequest, device: Device) -> bool:
+    slots = request.holdings.pod_slots
+    return (device.node, device.name) in slots or (ANY_NODE, device.name) in slots

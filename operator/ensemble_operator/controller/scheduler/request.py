@@ -124,6 +124,10 @@ class ReplicaDemand:
     """With autoscaling, the number beyond which replicas are growth."""
     min_devices: int = 1
     """Minimum devices of a new replica. Autoscaled replicas get equal traffic, so a smaller one would be overloaded."""
+    default_cpu_devices: int = 0
+    """The devices of a replica without GPUs, unless its members need more. With 0, only `max_devices` applies."""
+    can_be_unpinned: bool = False
+    """Whether kube-scheduler may choose the node of a CPU replica; see `allocation.unpinned`."""
     is_autoscaled: bool = False
     on_cpu: bool = False
     """Whether new replicas run on CPU only and ignore the latency target, because the ensemble is idle."""
@@ -221,15 +225,21 @@ class HostResources:
     pod_millis: int = 0
     """Millicores per pod."""
     pod_bytes: int = 0
-    """Bytes per pod."""
+    """The least that a pod requests without its `overhead`. A node with less free memory is not tried."""
     gpu_millis: int = 0
     """Millicores per GPU in a pod without CPU devices."""
     gpu_exclusive_millis: int = 0
     """Millicores per GPU in a pod with CPU devices."""
+    stated_millis: int = 0
+    """The CPU request in `spec.placement.resources`, which replaces the planned one."""
     overhead: PodOverhead = NO_OVERHEAD
     """Millicores and bytes per pod for injected containers and additional gateways."""
     compute_memory: Callable[[ReplicaPlacement], Mapping[str, int]] = field(default=lambda _: {}, compare=False)
-    """Returns the bytes that a placement's GPU pods request, by node."""
+    """Returns the bytes that a placement's pods request, by node, if that depends on the plan."""
+
+    def get_pod_memory(self, placed: ReplicaPlacement) -> Mapping[str, int]:
+        """Return the bytes that a placement's pods request, by node."""
+        return self.compute_memory(placed) or dict.fromkeys(placed.nodes, self.pod_bytes + self.overhead.memory_bytes)
 
     def compute_gpu_millis(self, gpus: int, cores: int) -> int:
         """Return the millicores for `gpus` GPUs in a pod with `cores` CPU devices."""
@@ -301,13 +311,18 @@ class DeviceRequest:
         """Its constraints, with the GPUs of lower-priority occupants counted as free."""
         return replace(self.constraints, priority=self.rank.pod_priority)
 
-    def list_fallbacks(self, last_avoided: frozenset[str] = frozenset()) -> list[DeviceRequest]:
-        """Return the requests to try in turn if this one does not fit. The last avoids only `last_avoided`."""
-        fallbacks = []
-        for avoided in dict.fromkeys((self.broken_nodes | last_avoided, last_avoided)):
-            if avoided != self.avoided_nodes:
-                fallbacks.append(replace(self, avoided_nodes=avoided))
-        return fallbacks
+    def list_attempts(
+        self, never: frozenset[str] = frozenset(), suspects: frozenset[str] = frozenset()
+    ) -> list[DeviceRequest]:
+        """Return the requests to try in turn, each of which skips fewer nodes. Every pod follows this one order.
+
+        Args:
+            never: The nodes that even the last attempt skips.
+            suspects: The nodes that other ensembles blame, which only the first attempt skips.
+        """
+        order = (self.avoided_nodes | suspects, self.avoided_nodes, self.broken_nodes, frozenset[str]())
+        distinct = dict.fromkeys(nodes | never for nodes in order)
+        return [replace(self, avoided_nodes=nodes) for nodes in distinct]
 
     def with_max_devices(self, max_devices: int) -> DeviceRequest:
         """Return the request with another limit of devices per replica."""
@@ -363,6 +378,8 @@ class Surroundings:
     """The devices of the pods that are about to end."""
     suspect_nodes: frozenset[str] = frozenset()
     """The nodes that are the likely cause of a fault of any ensemble."""
+    freed_nodes: frozenset[str] = frozenset()
+    """The nodes on which one of our pods is about to free cores, or was so in the previous cycle."""
 
 
 def rank_requests(requests: Iterable[DeviceRequest]) -> list[DeviceRequest]:

@@ -4,23 +4,34 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Sequence
+from dataclasses import replace
 
+from ensemble_operator.api.remedies import MEMORY_REMEDY, QUOTA_REMEDY
+from ensemble_operator.controller.decision import Shortfall
 from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, Offer
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_labels import LABELS_REMEDY, MISSING_LABELS
 from ensemble_operator.inventory.node import Node
+from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.planner import PlanMember
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 _GIB = 2**30
 _MAX_NOTES = 3
+_EXCLUSION_REMEDIES = {
+    "Tainted": "add the taint to spec.placement.tolerations",
+    "NotSelected": "correct spec.placement.nodeSelector or affinity, or add a node that matches",
+}
 _HOST_CPU_NOTE = "each GPU also needs one host core in a pod with CPU devices, and half a core in other pods"
 
 
-def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, error: EnsembleError) -> str:
+def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, error: EnsembleError) -> Shortfall:
     """Explain why an ensemble waits, e.g. "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
 
     Args:
@@ -29,27 +40,41 @@ def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, er
         error: The planner's error for the closest candidate.
     """
     if isinstance(error, HostMemoryError):
-        return str(error)
+        return Shortfall(str(error), MEMORY_REMEDY)
     usable = _usable_offers(request, capacity)
     has_profiles = all(member.profiles or member.pairs for member in request.members)
     if not usable or not has_profiles:
         return explain_no_devices(request.constraints, capacity, request.host.pod_millis, request.host.pod_bytes)
     if not isinstance(error, OutOfMemoryError):
-        return str(error)
+        return Shortfall(str(error))
+    if not any(free.has_stated_cpu(request, node) for node in free.nodes):
+        message = f"its pod requests {request.host.stated_millis / MILLIS:g} cores, which no node has free"
+        return Shortfall(message, "request less CPU in spec.placement.resources, or add a larger node")
+    return _explain_missing_devices(request, free, usable, error)
+
+
+def _explain_missing_devices(
+    request: DeviceRequest, free: Ledger, usable: Counter[Offer], error: EnsembleError
+) -> Shortfall:
     quota = _describe_quota(request.constraints)
-    size, count = _estimate_need(request, {kind for kinds in usable for kind, _ in kinds})
+    classes = {kind for kinds in usable for kind, _ in kinds}
+    size, count = _estimate_need(request, classes)
     if size == 0:
-        return str(error)
+        return Shortfall(str(error))
     if count > request.demand.max_devices:
         permitted = _format_devices(request.demand.max_devices)
         limit = f"spec.devices.max permits {permitted}; the members need {count} of {_format_gib(size)}"
-        return f"{limit}: raise it, or permit smaller batch sizes"
+        return Shortfall(limit, "raise spec.devices.max, or permit smaller batch sizes")
     count, left = max(count, request.demand.min_devices), _usable_offers(request, free)
     enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
     held = _count_offered(usable) - _count_offered(left)
     others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
     host_note = _describe_host_needs(request) if enough >= count else ""
-    return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{host_note}{quota}"
+    need = f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}"
+    if not enough and all(kind.kind is DeviceKind.CPU for kind in classes):  # their size is only that of their node
+        need = f"no node has the free cores for {_format_devices(count)}, and the memory for its members"
+    is_over_quota = any(left < count for left in request.constraints.gpu_quotas.values())
+    return Shortfall(f"{need}{others}{host_note}{quota}", QUOTA_REMEDY if is_over_quota else "")
 
 
 def _describe_host_needs(request: DeviceRequest) -> str:
@@ -64,7 +89,7 @@ def _describe_host_needs(request: DeviceRequest) -> str:
     return "".join(f"; {note}" for note in notes)
 
 
-def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: int = 0, size: int = 0) -> str:
+def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: int = 0, size: int = 0) -> Shortfall:
     """Explain why no node has a usable device: the excluded nodes by reason, and the notes on the others' GPUs.
 
     Args:
@@ -98,7 +123,54 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
     if pools:
         parts.append("pools refused: " + ", ".join(f"{pool} {reason}" for pool, reason in sorted(pools.items())))
     more = [f"and {len(notes) - _MAX_NOTES} more nodes with such notes"] if len(notes) > _MAX_NOTES else []
-    return "; ".join([*parts, *notes[:_MAX_NOTES], *more]) + _describe_quota(constraints)
+    message = "; ".join([*parts, *notes[:_MAX_NOTES], *more]) + _describe_quota(constraints)
+    return Shortfall(message, _choose_remedy(constraints, excluded, notes))
+
+
+def explain_profiling_obstacle(
+    stated: int | None, constraints: NodeConstraints, devices: Sequence[Device], capacity: Ledger
+) -> Shortfall | None:
+    """Return why no node would admit a profiling pod with the `stated` bytes even if it were empty, or None."""
+    if is_unscheduled(devices):
+        return explain_no_devices(constraints, capacity)
+    if stated is None or not capacity.nodes or any(stated <= node.memory_bytes for node in capacity.nodes.values()):
+        return None
+    return Shortfall(f"its pods request {stated // 2**20:,} MiB of memory, which no node has", MEMORY_REMEDY)
+
+
+def _choose_remedy(constraints: NodeConstraints, exclusions: Container[str], notes: Sequence[str]) -> str:
+    if describe_exhausted_quota(constraints):
+        return QUOTA_REMEDY
+    remedies = [remedy for word, remedy in _EXCLUSION_REMEDIES.items() if word in exclusions]
+    if any(MISSING_LABELS in note for note in notes):
+        remedies.append(LABELS_REMEDY)
+    return "; or ".join(remedies)
+
+
+def explain_skipped_gpus(constraints: NodeConstraints, nodes: Iterable[Node]) -> Shortfall | None:
+    """Explain why an ensemble cannot use GPUs that its spec allows. Return None if it can use any, or none exist."""
+    if DeviceKind.GPU not in constraints.kinds or not (constraints.can_use_gpus and constraints.has_cuda):
+        return None
+    notes = []
+    exclusions = set()
+    for node in nodes:
+        exclusion = explain_unschedulable(node, constraints)
+        is_deliberate = exclusion is not None and not exclusion.startswith("Tainted")
+        if is_deliberate or not (node.devices or node.notes):
+            continue
+        unsupported = constraints.explain_unsupported_gpus(node)
+        causes = [*unsupported.values(), *node.notes]
+        if exclusion is not None:
+            exclusions.add("Tainted")
+            causes.append(exclusion)
+        elif not causes and not describe_exhausted_quota(replace(constraints, millis=None)):
+            return None
+        notes.append(f"{node.name} ({'; '.join(causes) or 'no GPU quota is left'})")
+    if not notes:
+        return None
+    remedy = _choose_remedy(replace(constraints, millis=None), exclusions, notes) or "make these GPUs usable"
+    message = f"it runs on CPU, and skips the GPUs of {', '.join(notes[:_MAX_NOTES])}"
+    return Shortfall(message, f"{remedy}; to stay on CPU, set spec.devices.kinds: [CPU]")
 
 
 def _explain_exclusion(node: Node, constraints: NodeConstraints) -> str | None:

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.decision import QUEUED
 from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
-from ensemble_operator.controller.rollout.progress import PROBE_FAILS
+from ensemble_operator.controller.rollout.progress import describe_unready
 from ensemble_operator.inventory.pools import make_pool_wildcard
+from ensemble_operator.inventory.unpinned import is_unscheduled
 
 _UNSCHEDULABLE_SECONDS = 5.0
 """The wait for an Unschedulable pod, since the pod in its way is often terminating."""
@@ -57,7 +58,7 @@ def diagnose(pod: ManagedPod, pool_seconds: float) -> Symptom | None:
     rejection = _diagnose_rejection(pod, pool_seconds)
     if rejection is not None:
         return rejection
-    if not pod.node or pod.problem is None or not pod.is_pinned:
+    if not pod.node or pod.problem is None or not pod.has_real_devices:
         return None
     wait = _get_wait(pod)
     if wait is None:
@@ -71,9 +72,9 @@ def diagnose(pod: ManagedPod, pool_seconds: float) -> Symptom | None:
 def diagnose_overdue(pod: ManagedPod, *, is_known_to_work: bool) -> Symptom:
     """Return the symptom of an overdue pod. Its node is the likely cause if its revision is known to work."""
     reason = find_node_error(pod)
-    if reason is None and is_known_to_work and not pod.cannot_pull:
+    if reason is None and is_known_to_work and not pod.cannot_pull and pod.reason != "OOMKilled":
         reason = FaultReason.POD_NOT_READY
-    return Symptom(frozenset({pod.node}), reason, pod.problem or PROBE_FAILS)
+    return Symptom(frozenset({pod.node}), reason, describe_unready(pod))
 
 
 def find_node_error(pod: ManagedPod) -> FaultReason | None:
@@ -105,7 +106,7 @@ def _diagnose_rejection(pod: ManagedPod, pool_seconds: float) -> Symptom | None:
         nodes, wait = {QUEUED}, _GATE_SECONDS
     elif pool is not None:
         nodes, wait = {make_pool_wildcard(pool)}, pool_seconds
-    elif not pod.node and pod.reason == "Unschedulable":
+    elif not pod.node and pod.reason == "Unschedulable" and not is_unscheduled(pod.devices):
         nodes, wait = {device.node for device in pod.devices}, _UNSCHEDULABLE_SECONDS
     elif pod.node and pod.phase == "Failed" and has_admission_error:
         nodes, wait = {pod.node}, 0.0  # a kubelet's decision is final, whereas kube-scheduler retries

@@ -92,6 +92,8 @@ def assign_transform_cores(
         serving = (pod for pod in pods if pod.serving)
         held = max((pod.transform.cores for pod in serving if pod.transform), default=0)
         devices = get_device_limit(demand.spec, problem, max_devices)
+        if all(device.kind is DeviceKind.CPU for device in problem.devices):
+            devices = min(devices, demand.default_cpu_devices or devices)
         cores = _choose_cores(problem, devices, usable, held)
         if demand.constraints.millis is not None and not stage.has_fixed_workers:
             cores = min(cores, _count_quota_cores(demand, problem, devices, pods))

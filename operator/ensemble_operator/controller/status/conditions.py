@@ -6,11 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.api.remedies import unadvised
+from ensemble_operator.api.problems import MAX_MESSAGE_LENGTH, Condition, ConditionStatus, list_problems
+from ensemble_operator.api.remedies import QUOTA_REMEDY, advised, find_remedy, unadvised
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.status import (
     MAX_AVOIDED_NODES,
@@ -18,6 +19,7 @@ from ensemble_operator.api.status import (
     UNDECIDED_PHASES,
     ConditionType,
     FaultReason,
+    Problem,
     RolloutPhase,
 )
 from ensemble_operator.controller.decision import BlockReason, Decision, MissingProfile, Outcome
@@ -40,47 +42,24 @@ from ensemble_operator.planner import Plan
 from ensemble_operator.planner.variants.rows_in_flight import describe_row_bottleneck
 from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 
-ConditionStatus = Literal["True", "False", "Unknown"]
-
 _STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
 """Reasons of Progressing=False that mean the desired state is reached."""
 _DEFERRED = "RolloutDeferred"
-_MAX_MESSAGE_LENGTH = 4096
-_STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
-"""Reasons of Progressing=False that need user action."""
-HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
-    ConditionType.ACCEPTED: "True",
-    ConditionType.PROFILED: "True",
-    ConditionType.PLANNED: "True",
-    ConditionType.SUSPENDED: "False",
-    ConditionType.DEGRADED: "False",
-    ConditionType.READY: "True",
-    ConditionType.PROGRESSING: "False",
-}
-"""The healthy status of each condition, with causes ordered before their effects."""
 _MERGING_MESSAGE = (
     "the preprocessing of an item has depended on other requests, so earlier responses may be wrong, and a replica now "
-    "runs each request alone; make each row independent of the others"
+    "runs each request alone"
 )
+_MERGING_REMEDY = "make each row independent of the others"
 _DRIFT_MESSAGE = (
     "the cascade's agreement with the full ensemble fell below the target, so its thresholds were widened and more "
-    "members run; find new thresholds on recent data with `ensemblectl evaluate --write`"
+    "members run"
 )
+_DRIFT_REMEDY = "find new thresholds on recent data with `ensemblectl evaluate --write`"
 _DIGITS = 4
 T = TypeVar("T")
 _MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
 _MOVE_MESSAGE = "waiting for a replica of another ensemble to move to other devices"
 _ROLLBACK_MESSAGE = "the previous revision keeps serving until the spec changes"
-
-
-@dataclass(frozen=True, slots=True)
-class Condition:
-    """A status condition without its transition time and generation."""
-
-    type: ConditionType
-    status: ConditionStatus
-    reason: str
-    message: str = ""
 
 
 _UP_TO_DATE = Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")
@@ -89,14 +68,14 @@ _UP_TO_DATE = Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")
 def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
     """Derive the kstatus conditions from the others: UpToDate and, while it is False, Reconciling or Stalled."""
     by_type = {condition.type: condition for condition in conditions}
-    accepted, planned = by_type[ConditionType.ACCEPTED], by_type[ConditionType.PLANNED]
+    planned = by_type[ConditionType.PLANNED]
     progressing, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
-    if accepted.status != "True":
-        return _out_of_date(accepted, stalled=True)
+    if (obstacle := _find_stalled_step(by_type.values())) is not None:
+        return _out_of_date(obstacle, stalled=True)
     is_rolled_out = progressing.status == "False" and progressing.reason in ("Complete", "RolledBack")
     only_lacks_capacity = is_rolled_out and ConditionType.CAPACITY_LIMITED in by_type
     if planned.status != "True" and planned.reason != "Suspended" and not only_lacks_capacity:
-        return _out_of_date(planned, stalled=planned.reason == "NotServable")
+        return _out_of_date(planned, stalled=False)
     if degraded.reason == "ApiError":
         return _out_of_date(degraded, stalled=False)
     if progressing.reason == _DEFERRED:  # a GitOps sync must not wait for traffic that may never come
@@ -104,14 +83,20 @@ def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
     if progressing.status == "False" and progressing.reason in _STEADY_REASONS:
         return [_UP_TO_DATE]
     cause = degraded if degraded.status == "True" and degraded.message else progressing
-    return _out_of_date(cause, stalled=progressing.status == "False" and progressing.reason in _STALLED_REASONS)
+    return _out_of_date(cause, stalled=progressing.is_stalled)
+
+
+def _find_stalled_step(conditions: Iterable[Condition]) -> Condition | None:
+    """Return the first condition that is stalled before a rollout can begin."""
+    stalled = (condition for condition in conditions if condition.is_stalled)
+    return next((condition for condition in stalled if condition.type is not ConditionType.PROGRESSING), None)
 
 
 def _out_of_date(cause: Condition, *, stalled: bool) -> list[Condition]:
     also = ConditionType.STALLED if stalled else ConditionType.RECONCILING
     return [
-        Condition(ConditionType.UP_TO_DATE, "False", cause.reason, cause.message),
-        Condition(also, "True", cause.reason, cause.message),
+        Condition(ConditionType.UP_TO_DATE, "False", cause.reason, cause.message, cause.remedy),
+        Condition(also, "True", cause.reason, cause.message, cause.remedy),
     ]
 
 
@@ -136,7 +121,7 @@ def serialize_conditions(
                 "type": condition.type.value,
                 "status": condition.status,
                 "reason": condition.reason,
-                "message": condition.message[:_MAX_MESSAGE_LENGTH],
+                "message": advised(condition.reason, condition.message, condition.remedy)[:MAX_MESSAGE_LENGTH],
                 "observedGeneration": generation if is_current else _observed_generation(condition, stored, generation),
                 "lastTransitionTime": stored["lastTransitionTime"] if stored and is_unchanged else now,
             }
@@ -221,7 +206,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
     if view.contested is not None:
         conditions.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
     if view.observed.drifted:
-        conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
+        conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE, _DRIFT_REMEDY))
     conditions += _list_merging_conditions(view.observed)
     conditions += _scaling_condition(view, before)
     conditions += _avoidance_condition(view.decision)
@@ -238,7 +223,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "rollout": _select_rollout_status(view, before),
         "runtime": compute_runtime_status(decision, view.changes, is_up_to_date=_UP_TO_DATE in conditions),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
-        "reason": _summary_reason(conditions),
+        **_serialize_problems(view, conditions),
         "plan": _plan_hash(plans),
         "rate": _round_significant(_compute_service_rate(plans)),
         "observedRate": _round_significant(view.observed.rate),
@@ -335,7 +320,7 @@ def _capacity_condition(view: StatusInput) -> list[Condition]:
     if shortage.message is None or shortage.preempted_by is not None or waiting <= 0:
         return []
     message = f"{waiting} of {desired} replicas have no devices: {shortage.message}"
-    return [Condition(ConditionType.CAPACITY_LIMITED, "True", "DoesNotFit", message)]
+    return [Condition(ConditionType.CAPACITY_LIMITED, "True", "DoesNotFit", message, shortage.remedy)]
 
 
 def _avoidance_condition(decision: Decision) -> list[Condition]:
@@ -358,7 +343,7 @@ def _list_avoided_nodes(decision: Decision) -> list[dict[str, str]]:
 def _list_merging_conditions(observed: RuntimeStats) -> list[Condition]:
     if not observed.has_stopped_merging:
         return []
-    return [Condition(ConditionType.MERGING_STOPPED, "True", "RowsInteract", _MERGING_MESSAGE)]
+    return [Condition(ConditionType.MERGING_STOPPED, "True", "RowsInteract", _MERGING_MESSAGE, _MERGING_REMEDY)]
 
 
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
@@ -407,15 +392,29 @@ def _profiled_condition(decision: Decision) -> Condition:
         return Condition(kind, "Unknown", "Suspended")
     if not decision.profiling.missing:
         return Condition(kind, "True", "Measured")
-    failed = [m for m in decision.profiling.missing if m.last_error is not None]
+    return _missing_profiles_condition(decision)
+
+
+def _missing_profiles_condition(decision: Decision) -> Condition:
+    kind = ConditionType.PROFILED
+    missing = decision.profiling.missing
+    keeps_failing = not _has_desired_plans(decision) and any(profile.is_stalled for profile in missing)
+    failed = [m for m in missing if m.last_error is not None]
     if failed:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.last_error}" for m in failed)
-        return Condition(kind, "False", _get_failure_reason(failed[0]), message)
-    stuck = [m for m in decision.profiling.missing if m.problem is not None]
-    if stuck:
-        message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
-        return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
+        return Condition(kind, "False", _get_failure_reason(failed[0]), message, find_remedy(message), keeps_failing)
+    if decision.profiling.obstacle is not None and not _has_desired_plans(decision):
+        return Condition(kind, "False", "DoesNotFit", *decision.profiling.obstacle)
+    errors = {_describe_profiling_pod(m): error for m in missing if (error := m.problem or m.failure)}
+    if errors:
+        message = "; ".join(f"{pod}: {error}" for pod, error in errors.items())
+        reason = _extract_reason(next(iter(errors.values())))
+        return Condition(kind, "False", reason, message, find_remedy(message), keeps_failing)
     return _pending_profiles_condition(decision)
+
+
+def _has_desired_plans(decision: Decision) -> bool:
+    return bool(decision.placement.plans) and decision.blocker is None
 
 
 def _pending_profiles_condition(decision: Decision) -> Condition:
@@ -436,7 +435,9 @@ def _pending_profiles_condition(decision: Decision) -> Condition:
     if decision.placement.plans and decision.blocker is None and decision.shortage.message is None:
         return Condition(kind, "True", "Measured", f"not needed, and left until a device is free: {names}")
     message = f"no device is free to profile {names}{decision.profiling.quota_note}"
-    return Condition(kind, "False", "NoDeviceToMeasureOn", message)
+    return Condition(
+        kind, "False", "NoDeviceToMeasureOn", message, QUOTA_REMEDY if decision.profiling.quota_note else ""
+    )
 
 
 def _get_failure_reason(failed: MissingProfile) -> str:
@@ -464,9 +465,17 @@ def _planned_condition(view: StatusInput) -> Condition:
         return Condition(kind, "False", "Suspended")
     if view.changes.problem is not None:
         return Condition(kind, "False", "NotServable", view.changes.problem)
+    if decision.blocker is not None and decision.profiling.obstacle is not None:
+        return Condition(kind, "False", "DoesNotFit", *decision.profiling.obstacle)
     if decision.blocker is not None:
         status: ConditionStatus = "Unknown" if decision.blocker.reason is BlockReason.WAITING else "False"
-        return Condition(kind, status, decision.blocker.reason.value, decision.blocker.message)
+        return Condition(kind, status, decision.blocker.reason.value, decision.blocker.message, decision.blocker.remedy)
+    return _allocation_condition(decision)
+
+
+def _allocation_condition(decision: Decision) -> Condition:
+    """Return the Planned condition of a spec that nothing blocks."""
+    kind = ConditionType.PLANNED
     if decision.shortage.preempted_by is not None and decision.shortage.message is None:
         return Condition(kind, "False", "Preempted", f"preempted by {decision.shortage.preempted_by}")
     if decision.shortage.message is not None and decision.shortage.awaits_move:
@@ -474,9 +483,11 @@ def _planned_condition(view: StatusInput) -> Condition:
     if decision.shortage.message is not None:
         reason = "Preempted" if decision.shortage.preempted_by else "DoesNotFit"
         by = f"preempted by {decision.shortage.preempted_by}; " if decision.shortage.preempted_by else ""
-        return Condition(kind, "False", reason, by + decision.shortage.message)
+        pending = "; a Pending pod waits for a node" if decision.placement.pending else ""
+        remedy = "" if by else decision.shortage.remedy
+        return Condition(kind, "False", reason, by + decision.shortage.message + pending, remedy)
     replicas = len(decision.placement.plans)
-    note = f"; {decision.placement.sharing_note}" if decision.placement.sharing_note else ""
+    note = "".join(f"; {text}" for text in (decision.placement.sharing_note, decision.placement.size_note) if text)
     return Condition(kind, "True", "Planned", f"{replicas} {'replica' if replicas == 1 else 'replicas'}{note}")
 
 
@@ -520,7 +531,11 @@ def _progressing_condition(view: StatusInput) -> Condition:
         awaited = _describe_profiling_wait(decision)
         return Condition(kind, "True", "AwaitingNodes", awaited) if awaited else Condition(kind, "False", "Waiting")
     if changes.progress.late is not None:
-        return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
+        return Condition(
+            kind, "False", "ProgressDeadlineExceeded", changes.progress.late, find_remedy(changes.progress.late)
+        )
+    if changes.preflight.waits_for is not None:
+        return Condition(kind, "True", "Preflight", "the last replica serves until its replacement is known to start")
     if changes.steps.must_stop is not None:
         return Condition(kind, "True", "UpgradeBlocked", f"no spare device for a surge: {changes.steps.must_stop}")
     return _pod_progress_condition(view)
@@ -531,7 +546,7 @@ def _list_old_pods(view: StatusInput, wanted: set[str]) -> list[str]:
     decision = view.decision
     old = []
     for name, pod in view.existing.pods.items():
-        if name in wanted or name in view.changes.stuck:
+        if name in wanted or name in view.changes.stuck or name in view.changes.pending_pods:
             continue
         is_stranded = pod.replica in decision.shortage.stranded
         if not is_stranded or pod.revision != decision.rollout.pod_revision:
@@ -579,23 +594,42 @@ def _ready_condition(ready: int, wanted: int) -> Condition:
     return Condition(kind, "True", "Serving", f"{ready} of {wanted} replicas are ready")
 
 
+def _is_waiting_as_planned(view: StatusInput, name: str) -> bool:
+    pod = view.existing.pods[name]
+    return name in view.changes.pending_pods or awaited_pool(pod) is not None or is_gated(pod)
+
+
 def _degraded_condition(view: StatusInput) -> Condition:
     kind = ConditionType.DEGRADED
     if view.problem is not None:
-        return Condition(kind, "True", "ApiError", view.problem)
-    started = (
-        (name, pod) for name, pod in view.existing.pods.items() if awaited_pool(pod) is None and not is_gated(pod)
-    )
+        return Condition(kind, "True", "ApiError", view.problem, find_remedy(view.problem))
+    preflight = view.changes.preflight
+    if preflight.has_error and preflight.waits_for is not None:
+        return Condition(
+            kind, "True", _extract_reason(preflight.waits_for), preflight.waits_for, find_remedy(preflight.waits_for)
+        )
+    started = ((name, pod) for name, pod in view.existing.pods.items() if not _is_waiting_as_planned(view, name))
     problems = sorted((name, pod.problem) for name, pod in started if pod.problem and not pod.deleting)
     if problems:
         name, problem = problems[0]
-        return Condition(kind, "True", _extract_reason(problem), f"pod {name}: {problem}")
+        return Condition(kind, "True", _extract_reason(problem), f"pod {name}: {problem}", find_remedy(problem))
     if view.changes.progress.late is not None:
-        return Condition(kind, "True", "ProgressDeadlineExceeded", view.changes.progress.late)
-    if view.decision.rollout.rollback is not None:
         return Condition(
-            kind, "True", "RolledBack", f"{view.decision.rollout.rollback.failure.message}; {_ROLLBACK_MESSAGE}"
+            kind,
+            "True",
+            "ProgressDeadlineExceeded",
+            view.changes.progress.late,
+            find_remedy(view.changes.progress.late),
         )
+    if view.decision.rollout.rollback is not None:
+        cause = view.decision.rollout.rollback.failure.message
+        return Condition(kind, "True", "RolledBack", f"{cause}; {_ROLLBACK_MESSAGE}", find_remedy(cause))
+    return _missing_replicas_condition(view)
+
+
+def _missing_replicas_condition(view: StatusInput) -> Condition:
+    """Return the Degraded condition of an ensemble in which nothing has failed."""
+    kind = ConditionType.DEGRADED
     wanted = view.ensemble.spec.replicas if view.ensemble else 0
     served = view.changes.steps.ready_replicas
     if view.changes.stuck and served < wanted:
@@ -623,9 +657,16 @@ def _extract_reason(problem: str) -> str:
     return word if word.isalnum() else "PodTrouble"
 
 
-def _summary_reason(conditions: Iterable[Condition]) -> str | None:
-    by_type = {condition.type: condition for condition in conditions}
-    return next((by_type[k].reason for k, healthy in HEALTHY_STATUS.items() if by_type[k].status != healthy), None)
+def _serialize_problems(view: StatusInput, conditions: Iterable[Condition]) -> dict[str, Any]:
+    """Return the fields `problems` and `reason`."""
+    problems = list_problems(conditions)
+    skipped = view.decision.placement.skipped_gpus
+    if skipped is not None:
+        problems.append(
+            Problem(reason="GpusSkipped", message=skipped.message[:MAX_MESSAGE_LENGTH], remedy=skipped.remedy)
+        )
+    reason = problems[0].reason if problems else None
+    return {"reason": reason, "problems": [problem.model_dump(exclude_none=True) for problem in problems]}
 
 
 def _is_current_spec_serving(view: StatusInput) -> bool:

@@ -11,30 +11,21 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
-from ensemble_operator.api.remedies import advised
+from ensemble_operator.api.problems import HEALTHY_STATUS
 from ensemble_operator.api.status import ConditionType, FaultReason
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.records import EnsembleRecord, to_canonical_json
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.metrics import EnsembleState
-from ensemble_operator.controller.status.conditions import HEALTHY_STATUS, StatusInput, compute_status
+from ensemble_operator.controller.status.conditions import StatusInput, compute_status
 from ensemble_operator.manifests.labels import MANAGER
 from ensemble_runtime.versions.installed import IMAGE_REMEDY
 
 _MAX_MESSAGE_LENGTH = 1024
 
-_HEALTHY_STATUS: Mapping[ConditionType, str] = {
-    **HEALTHY_STATUS,
-    ConditionType.DRIFTED: "False",
-    ConditionType.MERGING_STOPPED: "False",
-    ConditionType.SCALING_ACTIVE: "True",
-    ConditionType.NODES_AVOIDED: "False",
-}
-"""The conditions that produce Events, with their healthy status.
-
-The others are derived or affect all ensembles at once.
-"""
+_REPORTED_CONDITIONS = HEALTHY_STATUS.keys() - {ConditionType.CAPACITY_LIMITED, ConditionType.CONTESTED}
+"""The conditions that produce Events. The others are derived, or affect all ensembles at once."""
 _TRANSIENT_REASONS = {"AwaitingDevices", "AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
 """Reasons that resolve without intervention."""
 _STARTUP_REASONS = {"NotReady", "FewerCopies"}
@@ -121,7 +112,7 @@ def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) 
     found = []
     for condition in after["conditions"]:
         kind = condition["type"]
-        if kind not in _HEALTHY_STATUS or _transition_key(condition) == _transition_key(old.get(kind)):
+        if kind not in _REPORTED_CONDITIONS or _transition_key(condition) == _transition_key(old.get(kind)):
             continue
         severe = _is_warning(condition, fewer=fewer)
         if kind not in old and not severe and (_is_healthy(condition) or condition["status"] != "False"):
@@ -138,7 +129,7 @@ def _transition_key(condition: _RawCondition | None) -> tuple[str, ...]:
 
 
 def _is_healthy(condition: _RawCondition) -> bool:
-    return bool(_HEALTHY_STATUS[ConditionType(condition["type"])] == condition["status"])
+    return bool(HEALTHY_STATUS[ConditionType(condition["type"])] == condition["status"])
 
 
 def _is_warning(condition: _RawCondition, *, fewer: bool) -> bool:
@@ -178,7 +169,6 @@ class StatusReporter:
         written = seen.record.status if seen is not None and isinstance(seen.record, EnsembleRecord) else record.status
         before: dict[str, Any] = json.loads(written)
         after = compute_status(view, before, format_now())
-        after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in after["conditions"]]
         statuses = {condition["type"]: condition["status"] for condition in after["conditions"]}
         is_idle = not view.decision.wants_pods
         desired = view.ensemble.spec.replicas if view.ensemble else json.loads(record.document).get("replicas", 1)

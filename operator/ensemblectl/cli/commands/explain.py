@@ -44,6 +44,11 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
         title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
         gateway_limit = describe_gateway_bottleneck(parse_deployed_spec(body), plan)
         parts += ["", Text(title, style="bold"), "", render_explanation(plan, gateway_limit=gateway_limit)]
-    actions = [f"- {remedy}" for remedy in remedies] or ["No action is needed."]
+    otherwise = (
+        "The ensemble is not as specified yet. If that lasts, act on the first line above."
+        if reasons
+        else "No action is needed."
+    )
+    actions = [Text(f"- {remedy}") for remedy in remedies] or [Text(otherwise)]
     parts += ["", Text("What to do", style="bold"), *actions]
     return Group(*parts)

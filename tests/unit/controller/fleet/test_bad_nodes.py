@@ -101,7 +101,7 @@ def test_good_rollouts_survive_a_bad_node(fleet, deadline):
 @pytest.mark.parametrize(("spare_nodes", "tried"), [(1, 1), (2, 2), (8, 3)])
 def test_revision_that_fails_on_every_node_is_rolled_back(fleet, spare_nodes, tried):
     fleet.add_node("home", A100)
-    fleet.add_ensemble("model", rollout={"progressTimeoutSeconds": 60})
+    fleet.add_ensemble("model", rollout={"progressTimeoutSeconds": 110})
     fleet.run(30)
     for index in range(spare_nodes):
         fleet.add_node(f"spare-{index}", A100)

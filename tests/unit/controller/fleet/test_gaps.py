@@ -135,7 +135,7 @@ def test_only_replica_without_a_spare_device_is_still_replaced(fleet):
     start_model(fleet)
 
     fleet.roll_out("model", "runtime:2")
-    fleet.run(40)
+    fleet.run(60)
 
     assert fleet.get_status("model")["rollout"]["phase"] == "Complete"
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests import labels
 from support.fleet.hardware import A100, GPU, L4, SMALL, T4, Model
 from support.fleet.nodes import is_profiler
@@ -76,12 +77,12 @@ def test_pod_skips_a_node_without_free_cores(fleet, devices):
     fleet.add_foreign_pod("full", gpus=0, cores=16)
     fleet.add_ensemble("new", profiled=(), devices=devices)
     fleet.run(20)
-    assert not fleet.api.created_pods
+    assert list_profiler_nodes(fleet) == ([ANY_NODE] if "CPU" in devices["kinds"] else [])
 
     fleet.add_node("spare", A100)
     fleet.run(60)
 
-    assert list_profiler_nodes(fleet) == ["spare"] and fleet.list_serving_nodes("new") == ["spare"]
+    assert list_profiler_nodes(fleet)[-1] == "spare" and fleet.list_serving_nodes("new") == ["spare"]
 
 
 @pytest.mark.parametrize("quota", [1, 2])

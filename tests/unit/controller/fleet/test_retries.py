@@ -89,7 +89,7 @@ def test_good_rollout_survives_a_bad_node(fleet, failure):
     ("image", "strategy", "deadlines"),
     [
         pytest.param(MISTYPED_IMAGE, "RollingUpdate", 1, id="three nodes share one deadline"),
-        pytest.param(HANGING_IMAGE, "RollingUpdate", 3, id="a slow start gets it on each"),
+        pytest.param(HANGING_IMAGE, "RollingUpdate", 2, id="a slow start gets a second node"),
         pytest.param(HANGING_IMAGE, "Recreate", 1, id="an outage ends after the first"),
     ],
 )

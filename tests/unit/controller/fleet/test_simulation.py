@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from support.fleet.harmful_histories import HISTORIES, run_history
+from support.fleet.ordinary import INVARIANTS
 from support.fleet.simulation import simulate
 from support.releases import ROOT, extract_release
 from support.seeds import read_seed
@@ -17,6 +18,7 @@ SEEDS_THAT_FOUND_FAULTS = (6, 130, 176, 241, 6100097, 6200417)
 SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 20), *SEEDS_THAT_FOUND_FAULTS})
 RELEASE_WITH_FINDINGS = "5f9acb54"
 RELEASE_THAT_DID_HARM = "f7ceee30"
+RELEASE_WORSE_THAN_A_DEPLOYMENT = "91e13555"
 PREEMPTION_HISTORY = """
 from support.fleet.cluster import simulate_fleet
 from support.fleet.hardware import A100
@@ -46,6 +48,22 @@ def run_with_earlier_release(directory, *arguments, release=RELEASE_WITH_FINDING
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold(seed):
     assert simulate(seed) == []
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 6))
+def test_invariants_hold_on_an_ordinary_cluster(seed):
+    assert simulate(seed, is_ordinary=True) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_invariants_of_an_ordinary_cluster_fire_on_an_earlier_release(tmp_path):
+    arguments = ("-m", "support.fleet.simulation", "--ordinary", "--seeds", "30", "--seconds", "3600")
+
+    run = run_with_earlier_release(tmp_path, *arguments, release=RELEASE_WORSE_THAN_A_DEPLOYMENT)
+
+    assert set(re.findall(r"^seed \d+: ([^:]+):", run.stdout, re.MULTILINE)) >= set(INVARIANTS), run.stdout + run.stderr
 
 
 @pytest.mark.slow

@@ -12,10 +12,11 @@ import pytest
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
-from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.rollout.strategy import IN_PLACE
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.manifests.labels import IN_SERVICE, SHARD
+from support.preflight import compute_changes_after_preflight
 from support.sample_objects import A100, IMAGES, L4, Body, cluster_state, ensemble, make_object, node, pool, profile
 
 GPU = "nvidia.com/gpu"
@@ -69,7 +70,7 @@ class ChaosCluster:
             there = ObservedObjects(
                 {pod["metadata"]["name"]: parse_record(PODS, pod).own for pod in self.pods(name)}, {}
             )
-            now = compute_changes(record, manifest, decisions.ensembles["n", name], there, IMAGES, NOW)
+            now = compute_changes_after_preflight(record, manifest, decisions.ensembles["n", name], there, IMAGES, NOW)
             for pod in now.traffic.add:
                 self.objects["Pod", pod]["metadata"]["labels"] |= IN_SERVICE
             for pod in now.traffic.remove:
@@ -101,11 +102,11 @@ class ChaosCluster:
     def accepts(self, home: Body, pod: Body) -> bool:
         name, asked = home["metadata"]["name"], requested(pod)
         there = [other for other in self.all("Pod") if other["spec"].get("nodeName") == name]
-        if "affinity" in pod["spec"]:
+        if "nodeAffinity" in pod["spec"].get("affinity", {}):
             affinity = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
             chosen = affinity["nodeSelectorTerms"][0]["matchFields"][0]["values"] == [name]
         else:
-            chosen = home["metadata"]["labels"].get("pool") == "a100"
+            chosen = pod["spec"].get("nodeSelector", {}).items() <= home["metadata"]["labels"].items()
         free = int(home["status"]["allocatable"].get(GPU, "0")) - sum(map(requested, there))
         return chosen and free >= asked and not home.get("spec", {}).get("unschedulable")
 

@@ -12,6 +12,7 @@ from ensemble_operator.controller.decision import (
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.objects import Owner, make_profiling_name
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_replica_objects
@@ -161,7 +162,7 @@ def test_cpu_profiling_prefers_a_node_with_free_cores(scheduler):
     (missing,) = decide_on(scheduler, taken, body, known, first, second, *pods).profiling.missing
     assert missing.device.node == "second"
     (crowded,) = decide_on(scheduler, taken, body, known, first, *pods).profiling.missing
-    assert crowded.device is None
+    assert crowded.device.node == ANY_NODE
 
 
 def test_cpu_profiling_waits_for_the_cores_of_other_profiling_pods(scheduler):
@@ -241,7 +242,8 @@ def test_failed_profile_does_not_block_planning(scheduler):
     decision = decide_on(scheduler, ensemble(), node(), failures=fields)
 
     assert (
-        decision.profiling.missing[0].last_error == "no such file" and "no profile of 'a'" in decision.blocker.message
+        decision.profiling.missing[0].last_error == "no such file"
+        and decision.blocker.message == "waiting for profiles"
     )
 
 
@@ -844,7 +846,7 @@ def partitioned(name="digits", **spec):
     member = {"partition": {"objective": "Memory", "latencyMs": 50}, "batchSizes": [1]}
     body = ensemble(name, member, devices={"kinds": ["GPU", "CPU"]}, **spec)
     profiles = []
-    for kind, mib, second in ((A100, 50_000, 0), ("cpu-1", 50_000, 0), (f"{A100}:cpu-1", 9_000, 2_000)):
+    for kind, mib, second in ((A100, 50_000, 0), ("cpu-1", 500_000, 0), (f"{A100}:cpu-1", 9_000, 2_000)):
         found = profile(kind=kind)
         point = {"batchSize": 1, "seconds": 0.01, "memoryMib": mib}
         found["spec"]["points"] = [point | ({"secondMemoryMib": second} if second else {})]

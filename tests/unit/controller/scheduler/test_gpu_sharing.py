@@ -17,13 +17,14 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
-from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests import labels
 from ensemblectl.cli.commands.inventory import show_inventory
 from ensemblectl.cli.output import OutputFormat
+from support.preflight import compute_changes_after_preflight
 from support.sample_objects import A100, IMAGES, cluster_state, ensemble, make_object, node, profile
 from support.testbed.kwok import resource_slice
 
@@ -89,7 +90,9 @@ class Cluster:
             record, decision = parse_record(ENSEMBLES, body), self.decisions[name]
             own = ObservedObjects({key: pod for key, pod in records.items() if pod.owner == record.uid}, {})
             parsed = InferenceEnsemble.model_validate(record.manifest())
-            changes = compute_changes(record, parsed, decision, own, IMAGES, datetime(2026, 1, 1, tzinfo=UTC))
+            changes = compute_changes_after_preflight(
+                record, parsed, decision, own, IMAGES, datetime(2026, 1, 1, tzinfo=UTC)
+            )
             for made in changes.apply:
                 if made["kind"] == "Pod":
                     self.create(made)

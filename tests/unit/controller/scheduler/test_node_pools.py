@@ -17,9 +17,10 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
-from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemblectl.inspection.explanation import _read_replicas
+from support.preflight import compute_changes_after_preflight
 from support.sample_objects import IMAGES, L4, Body, cluster_state, ensemble, make_object, node, pool, profile
 
 
@@ -60,7 +61,7 @@ class Cluster:
             there = ObservedObjects(
                 {pod["metadata"]["name"]: parse_record(PODS, pod).own for pod in self.pods(name)}, {}
             )
-            now = compute_changes(record, manifest, self.decide(name), there, IMAGES, datetime.now(UTC))
+            now = compute_changes_after_preflight(record, manifest, self.decide(name), there, IMAGES, datetime.now(UTC))
             pods = [one for one in now.apply if one["kind"] == "Pod"]
             (self.service,) = (one for one in now.apply if (one["kind"], one["metadata"]["name"]) == ("Service", name))
             if not pods and not now.remove:

@@ -279,7 +279,7 @@ def test_stuck_profiling_pod_is_named_with_its_problem():
 
     (profiled,) = (c for c in written["conditions"] if c["type"] == "Profiled")
     assert profiled["message"].startswith("pod profile-x, ")
-    assert profiled["message"].endswith(" a on T4: ErrImagePull: no such host")
+    assert " a on T4: ErrImagePull: no such host; check the image name" in profiled["message"]
 
 
 def test_profiling_that_waits_for_a_scale_up_reports_awaiting_nodes():

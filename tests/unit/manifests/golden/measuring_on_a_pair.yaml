@@ -86,11 +86,10 @@ spec:
     resources:
       requests:
         cpu: '3'
-        memory: 10Gi
+        memory: 3Gi
         nvidia.com/gpu: '1'
       limits:
         cpu: '3'
-        memory: 10Gi
         nvidia.com/gpu: '1'
     securityContext:
       allowPrivilegeEscalation: false
@@ -155,10 +154,9 @@ spec:
     resources:
       requests:
         cpu: '3'
-        memory: 10Gi
+        memory: 3Gi
       limits:
         cpu: '3'
-        memory: 10Gi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:

@@ -85,10 +85,9 @@ spec:
     resources:
       requests:
         cpu: '2'
-        memory: 8Gi
+        memory: 1Gi
       limits:
         cpu: '2'
-        memory: 8Gi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:

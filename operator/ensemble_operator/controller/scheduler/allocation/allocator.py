@@ -26,6 +26,7 @@ from ensemble_operator.controller.scheduler.allocation.running import claim_held
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Grant
 from ensemble_operator.controller.scheduler.allocation.turns import list_turns
+from ensemble_operator.controller.scheduler.allocation.unpinned import unpin_cpu_pods
 from ensemble_operator.controller.scheduler.allocation.vacating import vacate_devices
 from ensemble_operator.controller.scheduler.allocation.victims import VictimSelector
 from ensemble_operator.controller.scheduler.ledger import Ledger
@@ -101,6 +102,9 @@ def allocate(
         if state.request.plan_only:
             placer.plan_without_allocating(state)
     profiler_placer.place_on_spare_devices(states)
+
+    # 5. kube-scheduler chooses the nodes of CPU pods.
+    unpin_cpu_pods(snapshot, serving, busy, surroundings)
     return Allocation({state.request.key: state.to_grant() for state in states}, snapshot.free)
 
 

@@ -1,6 +1,6 @@
 """Moves all replicas off one half-empty node, so that an autoscaler can remove it.
 
-Pods are pinned to their nodes, so no autoscaler can move them itself. A replica moves only to a fuller node, which
+No autoscaler can move a pod that is pinned to its node. A replica moves only to a fuller node, which
 guarantees that consolidation ends.
 """
 
@@ -13,6 +13,7 @@ from ensemble_operator.controller.scheduler.allocation.moves import Mover
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder
 from ensemble_operator.controller.scheduler.placement import find_fuller_node
 from ensemble_operator.controller.scheduler.request import ReplicaPlacement
+from ensemble_operator.inventory.unpinned import is_unpinned
 
 _MAX_UTILIZATION = 0.5
 """Consolidation does not empty nodes above this utilization. Cluster Autoscaler's default threshold is the same."""
@@ -47,6 +48,8 @@ def _group_by_node(states: Sequence[EnsembleState]) -> tuple[dict[str, list[Hold
         request = state.request
         movable = () if request.holdings.starting else state.kept & request.holdings.up_to_date & request.moves.movable
         for index, placed in state.placed.items():
+            if is_unpinned(placed.devices):
+                continue  # an autoscaler evicts it like any other pod
             nodes = placed.nodes
             for node in nodes:
                 holders[node].append(Holder(state, index))
@@ -72,5 +75,6 @@ def _move_all(mover: Mover, holders: list[Holder], targets: list[str]) -> bool:
         moves[holder] = moved
         surging[state] += 1
     for holder, moved in moves.items():
+        holder.state.pinned.add(holder.index)
         mover.move(holder.state, holder.index, moved, "that empties its node for removal")
     return True

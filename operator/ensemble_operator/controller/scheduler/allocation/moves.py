@@ -48,6 +48,8 @@ class Mover:
         self.snapshot.start(state.request, placed)
         state.placed[index] = placed
         state.kept.discard(index)
+        if self.suspect_nodes:
+            state.pinned.add(index)
 
     def surge(self, state: EnsembleState) -> None:
         """Move replicas to free devices, within `max_surge`, if they must be replaced.
@@ -76,11 +78,9 @@ class Mover:
 
     def _place_required(self, state: EnsembleState, index: int) -> ReplicaPlacement | None:
         """Return a placement on any free devices. An avoided node is the last choice, but better than a gap."""
-        avoided = state.request.avoided_nodes
-        failed_pools = self.snapshot.list_planned_nodes(avoided)
-        choices = (avoided | self.suspect_nodes, avoided, state.request.broken_nodes | failed_pools, failed_pools)
-        for skipped in dict.fromkeys(choices):
-            placed = self._place_successor(state, index, skipped)
+        failed_pools = self.snapshot.list_planned_nodes(state.request.avoided_nodes)
+        for attempt in state.request.list_attempts(failed_pools, self.suspect_nodes):
+            placed = self._place_successor(state, index, attempt.avoided_nodes)
             if placed is not None:
                 return placed
         return None

@@ -40,7 +40,7 @@ class ProfilerPlacer:
         for profiler in blocking:
             if profiler.pod not in state.profiler_devices and self._place(state, profiler) and tier is Tier.FIRST:
                 return
-        if _has_prospect(state):
+        if state.has_profiling_prospect:
             return
         for profiler in blocking:
             if profiler.may_displace and self._preempt(state, profiler):
@@ -48,7 +48,7 @@ class ProfilerPlacer:
 
     def _preempt_instead_of_broken_nodes(self, state: EnsembleState, blocking: list[ProfilerRequest]) -> bool:
         """Look for victims if only broken nodes are free for a first pod. Return whether better devices are coming."""
-        if _has_prospect(state):
+        if state.has_profiling_prospect:
             return False
         candidates = []
         for profiler in blocking:
@@ -102,19 +102,12 @@ class ProfilerPlacer:
         state.profiler_devices[profiler.pod] = placed.devices
 
 
-def _has_prospect(state: EnsembleState) -> bool:
-    """Return whether an ensemble has got devices for a profiling pod, or awaits the victims of a preemption."""
-    is_preempting = state.nomination is not None or state.profiler_nomination is not None
-    return bool(state.profiler_devices or state.shared_profilers) or is_preempting
-
-
 def find_profiler_placement(profiler: ProfilerRequest, snapshot: Snapshot) -> ReplicaPlacement | None:
     """Return free devices for a pod. Only a blocking one may cause a scale-up or use an avoided node."""
     request = profiler.request
     if profiler.urgency is not Urgency.BLOCKING:
         return _place_anywhere(snapshot, request, scale_up=False) if _has_free_type(snapshot, request) else None
-    fallbacks = [] if profiler.is_move else request.list_fallbacks()
-    for candidate in (request, *fallbacks):
+    for candidate in [request] if profiler.is_move else request.list_attempts():
         placed = _place_anywhere(snapshot, candidate, scale_up=True)
         if placed is not None:
             return placed

@@ -6,16 +6,19 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from ensemble_operator.controller.decision import Nomination
+from ensemble_operator.controller.decision import Nomination, Shortfall
 from ensemble_operator.controller.scheduler.allocation.growth import SlowDevicesError, place_for_gain
 from ensemble_operator.controller.scheduler.allocation.running import plan_in_place, plan_surge
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
+from ensemble_operator.controller.scheduler.allocation.unpinned import find_node_for_pending_pod
 from ensemble_operator.controller.scheduler.allocation.victims import Preemption, VictimSelector
 from ensemble_operator.controller.scheduler.placement import restrict_to_gpus, warm_started
 from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
+from ensemble_operator.inventory.unpinned import is_unpinned, is_unscheduled
+from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
 _NO_CPU_FALLBACK = "; it ran on GPUs, and falls back to CPU only if spec.devices.kinds includes CPU"
@@ -37,7 +40,10 @@ class ReplicaPlacer:
             return
         if index in request.holdings.broken and self._preempt_for_stuck_replica(state, index, held):
             return
-        if held.devices and self._keep(state, index, held):
+        if held.devices and not _is_pinned_in_vain(request, index, held) and self._keep(state, index, held):
+            return
+        if (placed := find_node_for_pending_pod(self._snapshot, request, index)) is not None:
+            self._start(state, index, placed)
             return
         is_new = index not in request.holdings.replicas
         if is_new and state.waiting is not None:
@@ -56,7 +62,7 @@ class ReplicaPlacer:
             try:
                 placed = trial.place(request, state.siblings, {})
             except EnsembleError as error:
-                state.waiting = _explain_waiting(trial, request, index, error)
+                state.waiting, state.remedy = _explain_waiting(trial, request, index, error)
                 return
             state.placed[index] = placed
             trial.claim(request, placed.devices)
@@ -92,21 +98,18 @@ class ReplicaPlacer:
         request = restrict_to_gpus(state.request, index)
         trial = self._snapshot.copy()
         trial.release(request, held.devices)
-        if index in request.holdings.starting:
-            candidates = [request, replace(request, avoided_nodes=frozenset())]
-        else:
+        is_starting = index in request.holdings.starting
+        if not is_starting:
             request = refund_pod_quota(request, held.devices)  # a failed pod stops before the next one starts
-            candidates = [request]
-        # An avoided node is no better than another, unless only one of them is the likely cause of its fault.
-        if index in request.holdings.broken:
-            candidates.insert(1, replace(request, avoided_nodes=request.broken_nodes))
-        for candidate in candidates:
+        for candidate in request.list_attempts(trial.list_planned_nodes(request.avoided_nodes)):
             try:
                 placed = place_for_gain(trial, state, index, candidate, held.running)
             except EnsembleError:
                 continue
-            is_failed_pool = bool(trial.list_planned_nodes(placed.nodes & request.avoided_nodes))
-            if placed.running != held.running and not is_failed_pool:
+            # Each step leads to a better node or to a smaller pod, so the steps end.
+            is_better_node = any(device.node in candidate.avoided_nodes for device in held.devices)
+            is_smaller = is_starting and len(placed.devices) < len(held.devices)
+            if is_better_node or is_smaller:
                 self._restart(state, index, held, placed)
                 return True
         return False
@@ -138,11 +141,14 @@ class ReplicaPlacer:
     def _place_on_free(self, state: EnsembleState, index: int, held: Replica) -> ReplicaPlacement:
         """Return a placement on free devices, which are on an avoided node only if no others fit."""
         request = restrict_to_gpus(state.request, index)
+        pending_devices = request.holdings.replicas.get(index, _NOT_HELD).devices
+        if is_unscheduled(pending_devices):
+            request = refund_pod_quota(request, pending_devices)
         solve = warm_started(request.holdings.replaced.get(index), self._snapshot.solve)
         # A rollout does not wait again for a pool that has failed to scale up. It replaces the pods in place.
         is_surge = index in request.holdings.replaced
         failed_pools = self._snapshot.list_planned_nodes(request.avoided_nodes) if is_surge else frozenset()
-        *preferred, anywhere = [request, *request.list_fallbacks(failed_pools)]
+        *preferred, anywhere = request.list_attempts(failed_pools)
         for candidate in preferred:
             with suppress(EnsembleError):
                 return place_for_gain(self._snapshot, state, index, candidate, held.running, solve)
@@ -158,16 +164,27 @@ class ReplicaPlacer:
         if preemption is not None:
             _nominate(state, index, preemption)
         elif state.nomination is None:
-            state.waiting = _explain_waiting(self._snapshot, request, index, state.oversized.get(index, error))
+            state.waiting, state.remedy = _explain_waiting(
+                self._snapshot, request, index, state.oversized.get(index, error)
+            )
 
         keeps_pods = index not in state.preempted and index not in state.oversized
-        if index in request.holdings.replicas and keeps_pods:
-            state.stranded[index] = request.holdings.replicas[index]
+        before = request.holdings.replicas.get(index)
+        if before is not None and keeps_pods and not is_unscheduled(before.devices):
+            state.stranded[index] = before
             self._snapshot.claim(request, held.devices)
         if isinstance(error, SlowDevicesError):
             state.declined_rate = error.rate
         elif state.nomination is None:
             self._victims.reserve(state)
+
+
+def _is_pinned_in_vain(request: DeviceRequest, index: int, held: Replica) -> bool:
+    """Return whether a CPU pod waits for a node that rejects it. Unpinned, it would make an autoscaler add another."""
+    is_rejected = index in request.holdings.rejected and index in request.holdings.starting
+    if not (is_rejected and request.demand.can_be_unpinned) or is_unpinned(held.devices):
+        return False
+    return not request.holdings.ready_pods and all(device.kind is DeviceKind.CPU for device in held.devices)
 
 
 def _nominate(state: EnsembleState, index: int, preemption: Preemption) -> None:
@@ -184,9 +201,9 @@ def _try_anywhere(state: EnsembleState, index: int, snapshot: Snapshot) -> Repli
         return None
 
 
-def _explain_waiting(snapshot: Snapshot, request: DeviceRequest, index: int, error: EnsembleError) -> str:
+def _explain_waiting(snapshot: Snapshot, request: DeviceRequest, index: int, error: EnsembleError) -> Shortfall:
     request = snapshot.quota.limit(restrict_to_gpus(request, index))
-    text = explain_shortfall(request, snapshot.free, snapshot.capacity, error)
+    text, remedy = explain_shortfall(request, snapshot.free, snapshot.capacity, error)
     if index in request.demand.gpu_members and not request.demand.is_autoscaled:
         text += _NO_CPU_FALLBACK
-    return "; ".join([text, *sorted(set(request.rank.preemption_failures.values()))])
+    return Shortfall("; ".join([text, *sorted(set(request.rank.preemption_failures.values()))]), remedy)

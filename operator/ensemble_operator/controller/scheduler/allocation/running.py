@@ -101,6 +101,8 @@ def _replan_on_own_nodes(
 ) -> ReplicaPlacement | None:
     request = state.request
     is_starting = index in request.holdings.starting
+    if not all(snapshot.free.has_stated_cpu(request, device.node, held.devices) for device in held.devices):
+        return None
     devices = trim_to_limit(request, held.devices)
     restricted = restrict_to_gpus(request, index)
     for extra in ((), find_extra_devices(snapshot.quota.limit(restricted), snapshot.free, devices)):

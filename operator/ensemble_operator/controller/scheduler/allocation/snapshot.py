@@ -9,11 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from ensemble_operator.controller.policy.gpu_sharing import GROWTH
 from ensemble_operator.controller.scheduler.allocation.state import Holder
 from ensemble_operator.controller.scheduler.ledger import Ledger
-from ensemble_operator.controller.scheduler.placement import Solve, compute_booked_bytes, doubling_sizes, place_replica
+from ensemble_operator.controller.scheduler.placement import (
+    Solve,
+    doubling_sizes,
+    place_replica,
+    uses_gpus,
+)
 from ensemble_operator.controller.scheduler.quota import QuotaLedger
 from ensemble_operator.controller.scheduler.request import DeviceRequest, ReplicaPlacement, RunningCells
 from ensemble_operator.controller.scheduler.sharing import can_sustain, place_share
@@ -42,7 +48,7 @@ class Snapshot:
         claimed = free.claim(busy)
         for node, (gpus, cores) in _count_by_node(claimed).items():
             if cores:  # GPUs in a pod with CPU devices need exclusive host cores
-                free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
+                free.book_millis(node, GPU_EXCLUSIVE_MILLIS * gpus)
         return cls(capacity, free, solve, busy=frozenset(claimed))
 
     def copy(self) -> Snapshot:
@@ -88,13 +94,13 @@ class Snapshot:
         self.release(request, held)
         self._take(request, placed.devices)
         if needs_memory:
-            self._book_host_memory(request, placed, 0)
+            self._book_host_memory(request, placed)
 
     def start(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
         """Book everything that the new pods of a placement need."""
         self._take(request, placed.devices)
-        self.free.add_pods(placed.nodes, request.host.overhead)
-        self._book_host_memory(request, placed, request.host.overhead.memory_bytes)
+        self.free.add_pods(placed.nodes, request.host.overhead.millis)
+        self._book_host_memory(request, placed)
 
     def place(
         self,
@@ -123,7 +129,10 @@ class Snapshot:
                     placed = place_replica(modest, self.free, siblings, running, solve, scale_up=scale_up)
                     if can_sustain(request, placed, self.solve, GROWTH):
                         return placed
-        return place_replica(request, self.free, siblings, running, solve, scale_up=scale_up)
+        place = partial(
+            place_replica, ledger=self.free, siblings=siblings, running=running, solve=solve, scale_up=scale_up
+        )
+        return _place_modestly(request, place)
 
     def try_place(
         self, request: DeviceRequest, siblings: Mapping[str, int], solve: Solve | None = None, *, scale_up: bool = True
@@ -142,19 +151,32 @@ class Snapshot:
         """Book (`sign` 1) or release (-1) the quota of the devices, and the overhead of one pod on each node."""
         for node, (gpus, cores) in _count_by_node(devices).items():
             millis = request.host.pod_millis + request.host.compute_gpu_millis(gpus, cores)
-            self.free.book(node, sign * millis, sign * request.host.pod_bytes)
+            self.free.book_millis(node, sign * millis)
         self.quota.charge(request, devices, sign, self.capacity.is_used_by)
 
-    def _book_host_memory(self, request: DeviceRequest, placed: ReplicaPlacement, overhead: int) -> None:
-        """Book the memory of a placement's pods beyond `overhead`, their fixed share and the pods that they replace."""
-        for node, needed in request.host.compute_memory(placed).items():
-            booked = overhead + compute_booked_bytes(request, node, placed.devices)
-            replaced = self.free.get_replaced_bytes(node, placed.devices)
-            self.free.book(node, 0, max(0, needed - booked - replaced))
+    def _book_host_memory(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
+        for node, size in request.host.get_pod_memory(placed).items():
+            self.free.book_memory([device for device in placed.devices if device.node == node], size)
 
 
 Attempt = Callable[[Snapshot], ReplicaPlacement | None]
 """Places a waiting pod in a snapshot without booking it, or returns None if it does not fit."""
+
+
+def _place_modestly(request: DeviceRequest, place: Callable[[DeviceRequest], ReplicaPlacement]) -> ReplicaPlacement:
+    """Place a replica. Without GPUs, it exceeds `default_cpu_devices` only if its members need more."""
+    demand = request.demand
+    if not 0 < demand.default_cpu_devices < demand.max_devices:
+        return place(request)
+    if any(device.kind is DeviceKind.GPU for device in request.problem.devices):
+        placed = place(request)
+        if uses_gpus(placed):
+            return placed
+    *smaller_sizes, _ = doubling_sizes(demand.max_devices, demand.default_cpu_devices)
+    for size in smaller_sizes:
+        with suppress(EnsembleError):
+            return place(request.with_max_devices(size))
+    return place(request)
 
 
 def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:

@@ -63,6 +63,10 @@ class Grant:
     """Its profiling pods that have got their devices through another ensemble."""
     profiler_nomination: Nomination | None = None
     notices: tuple[Notice, ...] = ()
+    pending: Mapping[int, Plan] = field(default_factory=dict)
+    """The plans of the waiting replicas that get a Pending pod."""
+    remedy: str = ""
+    """The user's action that ends the wait."""
 
 
 @dataclass(eq=False)
@@ -94,6 +98,16 @@ class EnsembleState:
     shared_profilers: set[str] = field(default_factory=set)
     profiler_nomination: Nomination | None = None
     notices: list[Notice] = field(default_factory=list)
+    pending: dict[int, Plan] = field(default_factory=dict)
+    remedy: str = ""
+    pinned: set[int] = field(default_factory=set)
+    """Replicas whose move would miss its purpose on another node."""
+
+    @property
+    def has_profiling_prospect(self) -> bool:
+        """Whether it has got devices for a profiling pod, or awaits the victims of a preemption."""
+        is_preempting = self.nomination is not None or self.profiler_nomination is not None
+        return bool(self.profiler_devices or self.shared_profilers) or is_preempting
 
     @property
     def is_down(self) -> bool:
@@ -170,6 +184,8 @@ class EnsembleState:
             shared_profilers=self.shared_profilers,
             profiler_nomination=self.profiler_nomination,
             notices=tuple(self.notices),
+            pending=self.pending,
+            remedy=self.remedy,
         )
 
 

@@ -45,6 +45,7 @@ def vacate_devices(
         if moved is not None and _fits_after_move(snapshot, holder, moved, waiting[state]):
             state.vacated = frozenset((device.node, device.name) for device in holder.devices)
             need = "has no replica" if state.is_down else "waits for devices"
+            holder.state.pinned.add(holder.index)
             mover.move(holder.state, holder.index, moved, f"{state.request.key} {need}, and fits nowhere else")
             return
 

@@ -1,0 +1,78 @@
+"""Builds the preflight pod of a serving pod: it has the same image, Secrets and files, but no devices and no server."""
+
+from __future__ import annotations
+
+import math
+from copy import deepcopy
+from urllib.parse import unquote, urlsplit
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests import labels, model_volumes
+from ensemble_operator.manifests.node_selection import build_node_selection
+from ensemble_operator.manifests.objects import Object, Owner, append_suffix, hash_json
+from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
+from ensemble_operator.manifests.resources import MIB, format_cpu
+from ensemble_operator.manifests.settings import PodSettings
+from ensemble_runtime.config import DeviceKind
+
+_LIMITS = {CPU: 1000, MEMORY: 512 * MIB}
+_SMALLEST_LIMITS = {CPU: 100, MEMORY: 256 * MIB}
+"""Below these, a download could fail for lack of resources, and a valid change would be rolled back."""
+_CHECK_FILES = 'for file; do ls -dL -- "$file" || exit; done'
+_NO_GPUS = {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"}
+
+
+def build_preflight_pod(owner: Owner, spec: EnsembleSpec, pod: Object, device: Device, settings: PodSettings) -> Object:
+    """Build the pod that exits with 0 if `pod` could start. It runs on the node of the latter's `device`."""
+    pod_spec = deepcopy(pod["spec"])
+    for field in ("resourceClaims", "hostname", "subdomain"):
+        pod_spec.pop(field, None)
+    pod_spec |= {"restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1}
+    main = pod_spec["containers"][0]
+    for container in (*pod_spec.get("initContainers", ()), main):
+        _reduce_container(container, settings.rules)
+    main["command"] = ["ensemble-runtime", "--version"]
+    if device.kind is not DeviceKind.SIMULATED:
+        pod_spec |= build_node_selection(device.node, [device], spec.placement, settings.platforms)
+        if files := _list_mounted_files(spec):
+            main["command"] = ["sh", "-c", f"{_CHECK_FILES}; ensemble-runtime --version", "sh", *files]
+
+    name = append_suffix(owner.name, f"-preflight-{hash_json(pod['metadata']['name'], 8)}")
+    pod_labels = spec.placement.labels | labels.build_common_labels(owner.name, labels.PREFLIGHT)
+    pod_labels[labels.CONFIG] = pod["metadata"]["labels"][labels.CONFIG]
+    metadata = owner.metadata(name, pod_labels, dict(spec.placement.annotations))
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod_spec}
+
+
+def _reduce_container(container: Object, rules: ResourceLimits) -> None:
+    """Make a container run once, without devices. Its readiness probe stays, so that no Service selects the pod."""
+    for field in ("startupProbe", "livenessProbe", "lifecycle"):
+        container.pop(field, None)
+    is_sidecar = container.pop("restartPolicy", None) is not None
+    if is_sidecar:
+        container["command"] = ["ensemble-runtime", "--version"]
+    if _NO_GPUS not in container["env"]:
+        container["env"].append(dict(_NO_GPUS))
+    cpu_request, cpu_limit = _choose_amounts(CPU, rules)
+    memory_request, memory_limit = _choose_amounts(MEMORY, rules)
+    container["resources"] = {
+        "requests": {CPU: format_cpu(cpu_request), MEMORY: str(memory_request)},
+        "limits": {CPU: format_cpu(cpu_limit), MEMORY: str(memory_limit)},
+    }
+
+
+def _choose_amounts(resource: str, rules: ResourceLimits) -> tuple[int, int]:
+    """Return a request and a limit. The request is 0 if the namespace allows it, and then fits a full node or quota."""
+    least = rules.least.get(resource, 0)
+    limit = _LIMITS[resource]
+    if resource in rules.limited:
+        limit = min(limit, rules.most.get(resource, limit))
+    limit = max(limit, least, _SMALLEST_LIMITS[resource])
+    return max(least, math.ceil(limit / rules.ratio.get(resource, math.inf))), limit
+
+
+def _list_mounted_files(spec: EnsembleSpec) -> list[str]:
+    """Return the paths of the files that no init container downloads."""
+    uris = {model_volumes.resolve_uri_in_pod(source.uri) for source in model_volumes.list_sources(spec)}
+    return sorted(unquote(urlsplit(uri).path) for uri in uris if uri.startswith("file://"))
