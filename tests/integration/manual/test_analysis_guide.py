@@ -16,7 +16,7 @@ README = Page("README.md")
 
 def test_watch_rejects_swapped_labels_and_promotes_a_retraining(reader: Reader) -> None:
     page = Page("docs/lifecycle/retrain/analyze-a-change.md")
-    (settings,) = (yaml.safe_load(block.text) for block in blocks("yaml") if block.page == page.path)
+    _, settings = (yaml.safe_load(block.text) for block in blocks("yaml") if block.page == page.path)
     training = README.find("ensemblectl.save").text
     reader.run_cell(training.replace("data=flowers", f"data=flowers, verify=False, manifest={{'spec': {settings}}}"))
     watch = page.find("--watch")
@@ -27,5 +27,5 @@ def test_watch_rejects_swapped_labels_and_promotes_a_retraining(reader: Reader) 
     retrain_iris(reader)
     send_flowers_until(reader, lambda: "revision 3 is serving" in reader.server.text)
 
-    assert "differs by" in reader.server.text
+    assert "below minAgreement" in reader.server.text
     reader.show(watch, reader.server.text, keep=r"^revision 2[\s\S]*")

@@ -33,6 +33,8 @@ COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, CURRENT_RELEASE - 1: PREVIO
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
 OPERATOR_FIELDS = {"sharedLayers", "update.current.fitted", "update.candidate.fitted"}
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
+UNSENT_FIELDS = {"update.analysis.ignoredKeys"}
+"""New fields that the operator sends to no pod."""
 ON_CPU = make_plan([cpu("cpu0")], {("cpu0", member): 8 for member in DIGESTS})
 IMAGES = [{"name": "x", "datatype": "FP32", "shape": [3, 32, 32]}]
 
@@ -126,7 +128,7 @@ def test_every_new_field_of_the_runtime_is_declared(release: int, report: Body) 
             list_paths(previous, previous.get("$defs", {}), root)
         )
 
-    declared = {field for field, first in NEWER_FIELDS.items() if first > release} | OPERATOR_FIELDS
+    declared = {field for field, first in NEWER_FIELDS.items() if first > release} | OPERATOR_FIELDS | UNSENT_FIELDS
     children = tuple(f"{field}{separator}" for field in declared for separator in ".=")
     assert ("members.model.trainedWith" in added) == (release == 4)
     assert {path for path in added - declared if not path.startswith(children)} == set()
