@@ -22,7 +22,7 @@ def encode_leaves(layout: Value, leaves: Sequence[Any]) -> dict[str, Array]:
         TypeError: A table has other columns than the layout.
         ColumnValueError: A value does not have its column's type.
     """
-    tensors = {}
+    tensors: dict[str, Array] = {}
     for leaf, value in zip(layout.leaves, leaves, strict=True):
         if leaf.matrix is not None:
             tensors |= encode_matrix(leaf, leaf.matrix, value)
