@@ -1,6 +1,7 @@
 """Random histories of an ordinary cluster: small healthy nodes, CPU and memory quotas, and mistaken edits.
 
 The invariants state that an ensemble is no worse there than a Deployment. They read only the API server's objects.
+As a program, it prints the invariants that their fixed histories violate.
 """
 
 from __future__ import annotations
@@ -9,20 +10,21 @@ import itertools
 import random
 from collections.abc import Callable
 
-from support.fleet.cluster import Fleet
+from support.fleet.cluster import Fleet, simulate_fleet
 from support.fleet.hardware import A100, Model
 from support.fleet.invariants import InvariantError
 from support.fleet.mistakes import MISTAKES, UNFORESEEABLE, set_mistake
 from support.fleet.nodes import is_pinned
 from support.sample_objects import Body
 
-INVARIANTS = (
-    "pod fits and does not run",
-    "no Pending pod",
-    "mistake stopped the last replica",
-    "rollout does not rest",
-    "false all-clear",
-)
+FIXED_HISTORIES: dict[str, Body] = {
+    "pod fits and does not run": {"memory_mib": 3300},
+    "no Pending pod": {"replicas": 2},
+    "mistake stopped the last replica": {"mistake": "wrong image"},
+    "rollout does not rest": {"nodes": 3, "cores": 3, "mistake": "too much memory"},
+    "false all-clear": {"rollout": {"maxUnavailable": 0}},
+}
+"""For each invariant, the arguments of `run_one_edit` with which the operator of 0.7.0 violates it."""
 _STEPS = 6
 _DEADLINE = 90
 _ROUND_SECONDS = 10
@@ -60,6 +62,22 @@ class OrdinaryHistory:
         for _ in range(_STEPS):
             self._random.choice(steps)()
             self._rest()
+        return self._violations
+
+    def run_one_edit(
+        self, nodes: int = 1, cores: int = 1, memory_mib: int = 14_500, mistake: str | None = None, **spec: object
+    ) -> list[InvariantError]:
+        """Serve a small ensemble on equal nodes, edit it, and return the violations."""
+        fleet = self._fleet
+        for index in range(nodes):
+            fleet.add_node(f"n{index}", cores=cores, memory_mib=memory_mib)
+        spec = {"devices": {"kinds": ["CPU"]}, "rollout": {"progressTimeoutSeconds": _DEADLINE}} | spec
+        fleet.add_ensemble("e", Model("a", 100), Model("b", 100), profiled=(), **spec)
+        self._pod_bytes["e"] = 2**30
+        self._rest()
+        self._mistakes["e"] = mistake
+        set_mistake(fleet, "e", mistake)
+        self._rest()
         return self._violations
 
     def _note(self, text: str) -> None:
@@ -169,3 +187,19 @@ class OrdinaryHistory:
             self._fail("pod fits and does not run", f"{name} reports {reason}")
         elif not pending:
             self._fail("no Pending pod", f"{name} reports {reason}")
+
+
+def run_fixed_history(invariant: str) -> list[InvariantError]:
+    """Return all violations in the history of an invariant."""
+    with simulate_fleet() as fleet:
+        return OrdinaryHistory(fleet, 0, print).run_one_edit(**FIXED_HISTORIES[invariant])
+
+
+def main() -> None:
+    for invariant in FIXED_HISTORIES:
+        if any(violation.invariant == invariant for violation in run_fixed_history(invariant)):
+            print(invariant)
+
+
+if __name__ == "__main__":
+    main()

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from support.fleet.harmful_histories import HISTORIES, run_history
-from support.fleet.ordinary import INVARIANTS
+from support.fleet.ordinary import FIXED_HISTORIES, run_fixed_history
 from support.fleet.simulation import simulate
 from support.releases import ROOT, extract_release
 from support.seeds import read_seed
@@ -56,14 +56,17 @@ def test_invariants_hold_on_an_ordinary_cluster(seed):
     assert simulate(seed, is_ordinary=True) == []
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.lengthy
+@pytest.mark.parametrize("invariant", FIXED_HISTORIES)
+def test_ordinary_history_that_failed_holds(invariant):
+    assert run_fixed_history(invariant) == []
+
+
+@pytest.mark.lengthy
 def test_invariants_of_an_ordinary_cluster_fire_on_an_earlier_release(tmp_path):
-    arguments = ("-m", "support.fleet.simulation", "--ordinary", "--seeds", "30", "--seconds", "3600")
+    run = run_with_earlier_release(tmp_path, "-m", "support.fleet.ordinary", release=RELEASE_WORSE_THAN_A_DEPLOYMENT)
 
-    run = run_with_earlier_release(tmp_path, *arguments, release=RELEASE_WORSE_THAN_A_DEPLOYMENT)
-
-    assert set(re.findall(r"^seed \d+: ([^:]+):", run.stdout, re.MULTILINE)) >= set(INVARIANTS), run.stdout + run.stderr
+    assert run.stdout.splitlines() == list(FIXED_HISTORIES), run.stdout + run.stderr
 
 
 @pytest.mark.slow

@@ -150,7 +150,7 @@ class Bed(Cluster):
         asyncio.run(run())
         for pod in self.pods():
             if "status" not in pod:
-                home = labels.parse_devices(pod["metadata"]["annotations"])[0].node
+                home = labels.parse_devices(pod["metadata"]["annotations"], "n0")[0].node  # an unpinned pod runs on n0
                 self.store(pod | {"spec": pod["spec"] | {"nodeName": home}, "status": READY})
         pods = {pod["metadata"]["uid"]: pod["metadata"]["annotations"].get(labels.UPDATE) for pod in self.pods()}
         updates = {uid: Update.parse(text.encode()) for uid, text in pods.items() if text}
