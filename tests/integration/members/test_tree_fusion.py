@@ -145,7 +145,7 @@ def test_other_engines_serve_if_they_are_pinned_or_numba_is_missing(pinned, tmp_
     assert engines == [SHARED]
     assert_predicts(fused, models)
     assert not calls["add_up"]
-    assert "WARNING" not in caplog.text
+    assert caplog.text.count("WARNING") == caplog.text.count("needs numba") == (0 if pinned else len(models))
 
 
 def test_small_folds_without_an_engine_are_merged_only_if_their_thresholds_match(tmp_path, monkeypatch):
