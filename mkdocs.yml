@@ -28,16 +28,18 @@ validation:
 nav:
   - Home: index.md
   - Start:
+      - start/first-ensemble.md
       - start/install.md
       - start/concepts.md
       - start/save-or-init.md
-      - start/first-ensemble.md
+      - start/model-files.md
       - start/kubernetes.md
+      - start/limits.md
   - Recipes:
+      - recipes/stages.md
       - recipes/tables.md
       - recipes/photos.md
       - recipes/texts.md
-      - recipes/stages.md
       - recipes/tabular-blend.md
       - recipes/hugging-face.md
       - recipes/nnunet.md
@@ -81,6 +83,21 @@ nav:
           - lifecycle/serve/explain.md
           - lifecycle/serve/score-a-dataset.md
           - lifecycle/serve/score-on-a-cluster.md
+      - Deploy:
+          - lifecycle/deploy/push.md
+          - lifecycle/deploy/load-models.md
+          - lifecycle/deploy/autoscale.md
+      - Retrain:
+          - lifecycle/retrain/retrain.md
+          - lifecycle/retrain/rollouts.md
+          - lifecycle/retrain/analyze-a-change.md
+          - lifecycle/retrain/shadow.md
+      - Monitor:
+          - lifecycle/monitor/monitor.md
+          - lifecycle/monitor/log-predictions.md
+          - lifecycle/monitor/troubleshooting.md
+          - lifecycle/monitor/troubleshoot-save.md
+  - Platform:
       - Run the operator:
           - lifecycle/cluster/install.md
           - lifecycle/cluster/production-checklist.md
@@ -90,25 +107,12 @@ nav:
           - lifecycle/cluster/share-gpus.md
           - lifecycle/cluster/node-maintenance.md
           - lifecycle/cluster/upgrade.md
-      - Deploy:
-          - lifecycle/deploy/push.md
-          - lifecycle/deploy/load-models.md
+      - Operate ensembles:
           - lifecycle/deploy/expose.md
           - lifecycle/deploy/secure-the-gateway.md
           - lifecycle/deploy/adapt-pods.md
-          - lifecycle/deploy/autoscale.md
           - lifecycle/deploy/gitops.md
-      - Retrain:
-          - lifecycle/retrain/retrain.md
-          - lifecycle/retrain/rollouts.md
-          - lifecycle/retrain/analyze-a-change.md
-          - lifecycle/retrain/shadow.md
-      - Monitor:
           - lifecycle/monitor/status.md
-          - lifecycle/monitor/monitor.md
-          - lifecycle/monitor/log-predictions.md
-          - lifecycle/monitor/troubleshooting.md
-          - lifecycle/monitor/troubleshoot-save.md
   - Reference:
       - Commands and manifests:
           - reference/manifest.md

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.timeout(1800)
 
 
 @pytest.mark.slow
-def test_first_tutorial(reader: Reader) -> None:
-    printed = reader.follow(Page("docs/start/first-ensemble.md"))
+def test_model_files_tutorial(reader: Reader) -> None:
+    printed = reader.follow(Page("docs/start/model-files.md"))
     tensors = [json.loads(line) for line in find_output(printed, "curl").splitlines()]
     outputs = {tensor["name"]: tensor["data"] for tensor in tensors}
     assert outputs["probabilities"][0] > 0.95

@@ -61,13 +61,11 @@ def test_installation(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_readme_without_a_cluster(reader: Reader) -> None:
-    """The page's outputs come from the scenario that has a cluster."""
-    page = Page("README.md")
+def test_first_tutorial(reader: Reader) -> None:
+    """The README and the home page have the same example."""
+    page = Page("docs/start/first-ensemble.md")
     install(reader, page)
-    reader.run_cell(page.find("ensemblectl.save").text)
-    reader.serve("ensemblectl up iris/ensemble.yaml")
-    served = read_predictions(reader.run(page.find("curl").text))
+    served = read_predictions(find_output(reader.follow(page), "curl"))
 
     reader.run_cell(f"import pandas; frame = pandas.DataFrame({read_records(page)})")
     expected = compute(reader, "(lgb.predict_proba(frame) + xgb.predict_proba(frame)) / 2")
@@ -120,8 +118,14 @@ def test_stages_and_loops(reader: Reader) -> None:
     install(reader, page)
     outputs = reader.follow(page)
 
-    assert "matches plain Python" in find_output(outputs, 'save("stack"')
-    assert compute(reader, "np.array(series)") == pytest.approx(np.sin(np.arange(10) / 2), abs=0.05)
+    for folder in ("stack", "forecast"):
+        report = find_output(outputs, f'save("{folder}"')
+        assert "matches plain Python" in report
+        assert ", neighbors: its calls of `predict` are planned" in report
+
+    (record,) = read_records(page)
+    (served,) = read_predictions(find_output(outputs, "curl"))
+    assert served == pytest.approx(compute(reader, f"np.array(forecast({record}))"))
 
 
 @pytest.mark.slow

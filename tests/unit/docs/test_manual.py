@@ -52,6 +52,7 @@ FEATURES = {
     "lifecycle/extend/write-a-plugin/": ["plug-in"],
     "lifecycle/monitor/troubleshooting/": ["troubleshoot"],
     "recipes/hugging-face/": ["Hugging Face"],
+    "start/limits/": ["limitations"],
     "start/kubernetes/": ["tutorial"],
     "reference/inference-api/": ["backpressure", "liveness", "readiness", "gRPC", "Open Inference Protocol"],
     "reference/formats/": ["TorchScript"],
