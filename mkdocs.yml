@@ -118,10 +118,14 @@ nav:
           - reference/manifest.md
           - reference/combinations.md
           - CLI: reference/cli.md
-          - reference/python-api.md
-          - reference/predict.md
           - runtime.md
           - reference/glossary.md
+      - Python:
+          - reference/save.md
+          - reference/predict.md
+          - reference/save-conversion.md
+          - reference/save-checks.md
+          - reference/python-api.md
       - Requests and data:
           - reference/inference-api.md
           - reference/gateway-limits.md

@@ -1,4 +1,4 @@
-"""The function `ensemblectl.save`; see docs/reference/python-api.md."""
+"""The function `ensemblectl.save`; see docs/reference/save.md."""
 
 from __future__ import annotations
 

@@ -116,10 +116,11 @@ def test_texts(reader: Reader) -> None:
 def test_stages_and_loops(reader: Reader) -> None:
     page = Page("docs/recipes/stages.md")
     install(reader, page)
-    outputs = reader.follow(page)
+    saves = ('save("stack"', 'save("forecast"')
+    outputs = reader.follow(page, keep=dict.fromkeys(saves, r"(?s)^saved .*"))
 
-    for folder in ("stack", "forecast"):
-        report = find_output(outputs, f'save("{folder}"')
+    for fragment in saves:
+        report = find_output(outputs, fragment)
         assert "matches plain Python" in report
         assert ", neighbors: its calls of `predict` are planned" in report
 

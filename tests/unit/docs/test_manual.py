@@ -56,6 +56,7 @@ FEATURES = {
     "start/kubernetes/": ["tutorial"],
     "reference/inference-api/": ["backpressure", "liveness", "readiness", "gRPC", "Open Inference Protocol"],
     "reference/formats/": ["TorchScript"],
+    "reference/save/": ["save"],
     "reference/cli/": ["exit code"],
     "design/security/": ["RBAC", "NetworkPolicy", "SBOM"],
     "reference/helm-values/": ["DRA"],
