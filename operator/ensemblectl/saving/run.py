@@ -18,39 +18,39 @@ from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.messages import note, show_notes
-from ensemblectl.saving.background import write_background
-from ensemblectl.saving.capture.findings import Captures, collect_captures, get_captures
-from ensemblectl.saving.cases import StoredCases, list_cases
-from ensemblectl.saving.check import ServerCheck, VerificationError, describe_faulty_steps
-from ensemblectl.saving.clock import have_expired
-from ensemblectl.saving.definition import read_definition, to_object_name
-from ensemblectl.saving.dependencies.hash_seeds import check_hash_seeds
-from ensemblectl.saving.dependencies.packages import provide_packages
-from ensemblectl.saving.direct.rewrite import drop_transform
+from ensemblectl.saving.checking.check import ServerCheck, VerificationError, describe_faulty_steps
+from ensemblectl.saving.checking.dependencies.hash_seeds import check_hash_seeds
+from ensemblectl.saving.checking.dependencies.packages import provide_packages
+from ensemblectl.saving.checking.remedies import verify_draft
+from ensemblectl.saving.checking.succession import find_restart_cause, read_widths
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.folder import GENERATED, MANIFEST, ORIGINALS, draft_folder
-from ensemblectl.saving.gpu_settings import list_gpu_members
-from ensemblectl.saving.limits import list_limits
-from ensemblectl.saving.observation import Observation, Workspace
-from ensemblectl.saving.predict.arguments import read_predict
-from ensemblectl.saving.predict.observation import observe_predict
+from ensemblectl.saving.observing.cases import StoredCases, list_cases
+from ensemblectl.saving.observing.clock import have_expired
+from ensemblectl.saving.observing.observation import Observation, Workspace
+from ensemblectl.saving.observing.predict.arguments import read_predict
+from ensemblectl.saving.observing.predict.observation import observe_predict
+from ensemblectl.saving.observing.stages import observe_stages
+from ensemblectl.saving.packing.capture.findings import Captures, collect_captures, get_captures
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.records.polars_data import adapt_polars, has_function
-from ensemblectl.saving.records.text_data import adapt_texts
-from ensemblectl.saving.remedies import verify_draft
+from ensemblectl.saving.reading.definition import read_definition, to_object_name
+from ensemblectl.saving.reading.records.polars_data import adapt_polars, has_function
+from ensemblectl.saving.reading.records.text_data import adapt_texts
+from ensemblectl.saving.reading.sample import Sample, read_sample, split_array
 from ensemblectl.saving.report import SaveReport
-from ensemblectl.saving.rules import read_weighting
-from ensemblectl.saving.sample import Sample, read_sample, split_array
-from ensemblectl.saving.samples import list_unchecked_steps
-from ensemblectl.saving.settings.argument import check_settings, read_argument
-from ensemblectl.saving.settings.earlier import read_earlier
-from ensemblectl.saving.settings.edits import Tree
-from ensemblectl.saving.settings.merge import merge_settings
-from ensemblectl.saving.stages import observe_stages
-from ensemblectl.saving.succession import find_restart_cause, read_widths
-from ensemblectl.saving.user_state import preserve_user_state
-from ensemblectl.saving.writer import FolderWriter
+from ensemblectl.saving.running.user_state import preserve_user_state
+from ensemblectl.saving.tensors.limits import list_limits
+from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writers.acceleration import describe_acceleration
+from ensemblectl.saving.writing.background import write_background
+from ensemblectl.saving.writing.direct.rewrite import drop_transform
+from ensemblectl.saving.writing.folder import GENERATED, MANIFEST, ORIGINALS, draft_folder
+from ensemblectl.saving.writing.gpu_settings import list_gpu_members
+from ensemblectl.saving.writing.samples import list_unchecked_steps
+from ensemblectl.saving.writing.settings.argument import check_settings, read_argument
+from ensemblectl.saving.writing.settings.earlier import read_earlier
+from ensemblectl.saving.writing.settings.edits import Tree
+from ensemblectl.saving.writing.settings.merge import merge_settings
+from ensemblectl.saving.writing.writer import FolderWriter
 from ensemblectl.verify.report import describe_flips
 
 __all__ = ["SaveReport", "save"]

@@ -26,8 +26,8 @@ import ensemblectl
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.member import SavedCallable
-from ensemblectl.saving import remedies
-from ensemblectl.saving.check import VerificationError
+from ensemblectl.saving.checking import remedies
+from ensemblectl.saving.checking.check import VerificationError
 from support.saving import read_spec
 
 DATA = pd.DataFrame(np.random.default_rng(0).random((20, 2)), columns=["a", "b"])

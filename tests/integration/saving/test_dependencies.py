@@ -23,10 +23,10 @@ from ensemblectl.local.training.requirements import merge_versions
 from ensemblectl.local.training.selection import list_trained_models
 from ensemblectl.local.training.wheels import find_wheels
 from ensemblectl.manifest_file import read_manifest
-from ensemblectl.saving import remedies
-from ensemblectl.saving.check import ServerCheck
-from ensemblectl.saving.distributions import wheels
-from ensemblectl.saving.distributions.installed import list_image_packages
+from ensemblectl.saving.checking import remedies
+from ensemblectl.saving.checking.check import ServerCheck
+from ensemblectl.saving.packing.distributions import wheels
+from ensemblectl.saving.packing.distributions.installed import list_image_packages
 from support.saving import read_spec
 
 FROM_WHEEL = {"url": "file:///wheels/gone.whl", "archive_info": {}}

@@ -15,7 +15,7 @@ from sklearn.linear_model import Ridge
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.saving.fallbacks import single_rows
+from ensemblectl.saving.observing.fallbacks import single_rows
 from support.saving import assert_same_results, assert_serves, make_customers, read_spec
 
 NUMBERS = ["a", "b", "c"]

@@ -15,8 +15,8 @@ import ensemblectl
 from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import read_archive
-from ensemblectl.saving import remedies
-from ensemblectl.saving.check import ServerCheck
+from ensemblectl.saving.checking import remedies
+from ensemblectl.saving.checking.check import ServerCheck
 from ensemblectl.saving.writers import guards
 
 RECORDS = [{"x": row} for row in np.random.default_rng(0).normal(0, 3, (4, 4)).astype(np.float32)]

@@ -23,8 +23,9 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.layout import EnsembleLayout
 from ensemble_runtime.functions.records import Items
-from ensemblectl.saving import prober, remedies
-from ensemblectl.saving.check import VerificationError
+from ensemblectl.saving.checking import remedies
+from ensemblectl.saving.checking.check import VerificationError
+from ensemblectl.saving.running import prober
 from support.saving import read_spec
 
 MODEL = LinearRegression().fit([[0.0], [1.0]], [0.0, 2.0])

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import ensemblectl
-from ensemblectl.saving import observation
+from ensemblectl.saving.observing import observation
 from support.saving import assert_serves, read_spec
 
 

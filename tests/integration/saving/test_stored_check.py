@@ -27,8 +27,8 @@ from ensemble_runtime.verification.transforms import check_transforms
 from ensemblectl.cli.main import app
 from ensemblectl.local.transform_profiling import _measure_transforms
 from ensemblectl.manifest_file import read_manifest
-from ensemblectl.saving import remedies
-from ensemblectl.saving.check import ServerCheck, TooManyFlipsError, verify_in_new_process
+from ensemblectl.saving.checking import remedies
+from ensemblectl.saving.checking.check import ServerCheck, TooManyFlipsError, verify_in_new_process
 from support.fixed_profiles import add_fixed_profiles
 from support.fixed_timings import add_fixed_timings
 from support.gpu import stub_libraries

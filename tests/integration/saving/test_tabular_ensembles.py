@@ -17,7 +17,7 @@ from xgboost import DMatrix, XGBClassifier, train
 
 import ensemblectl
 from ensemblectl import Ensemble
-from ensemblectl.saving.sample import read_sample
+from ensemblectl.saving.reading.sample import read_sample
 from support.saving import assert_same_results, assert_serves, make_customers, read_spec
 
 PLANS = pd.CategoricalDtype(["basic", "plus", "premium"])

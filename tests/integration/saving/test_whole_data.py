@@ -14,8 +14,8 @@ from sklearn.preprocessing import FunctionTransformer
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.saving import run
-from ensemblectl.saving.reference import whole_data
-from ensemblectl.saving.sample import read_sample
+from ensemblectl.saving.observing.reference import whole_data
+from ensemblectl.saving.reading.sample import read_sample
 
 ROWS = 2000
 SAMPLED = 70

@@ -18,7 +18,7 @@ from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemblectl import Ensemble
 from ensemblectl.cli.main import app
 from ensemblectl.manifest_file import read_manifest
-from ensemblectl.saving.samples import build_samples
+from ensemblectl.saving.writing.samples import build_samples
 from ensemblectl.verify.samples import store_samples
 from ensemblectl.verify.steps import replay_transforms
 from support.fixed_profiles import add_fixed_profiles

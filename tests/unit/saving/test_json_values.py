@@ -19,8 +19,8 @@ from ensemble_runtime.functions.records import Items
 from ensemble_runtime.tables.json_values import MAX_DEPTH, JsonValueError, dump_json
 from ensemble_runtime.tables.value_types import load_value
 from ensemble_runtime.verification.comparison import PairedValues, is_same_result
-from ensemblectl.saving.records.value_types import describe_values
-from ensemblectl.saving.sample import encode_sample, read_sample
+from ensemblectl.saving.reading.records.value_types import describe_values
+from ensemblectl.saving.reading.sample import encode_sample, read_sample
 from ensemblectl.verify.flips import judge_flips
 from support.drawn_records import DTYPES, describe, draw_frame, draw_structure, to_json
 

@@ -1,7 +1,7 @@
 """The search for the longest input that a member accepts."""
 
-from ensemblectl.saving.members import find_max_length
-from ensemblectl.saving.prober import Prober
+from ensemblectl.saving.running.prober import Prober
+from ensemblectl.saving.tensors.members import find_max_length
 
 
 def test_limit_of_a_model_is_found_exactly():

@@ -6,7 +6,7 @@ import pandas
 import pytest
 from sklearn.preprocessing import StandardScaler
 
-from ensemblectl.saving.pickling import pickle_estimator
+from ensemblectl.saving.packing.pickling import pickle_estimator
 
 pytestmark = pytest.mark.lengthy
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 import pytest
 
-from ensemblectl.saving import prober
-from ensemblectl.saving.prober import Prober
+from ensemblectl.saving.running import prober
+from ensemblectl.saving.running.prober import Prober
 
 
 @pytest.fixture

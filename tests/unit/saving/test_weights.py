@@ -3,7 +3,7 @@
 import pytest
 
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.saving.rules import read_weighting
+from ensemblectl.saving.tensors.rules import read_weighting
 
 NAMES = ["trees", "linear", "net"]
 

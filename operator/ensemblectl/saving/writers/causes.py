@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Iterable
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemblectl.saving.user_code import is_user_module
+from ensemblectl.saving.packing.user_code import is_user_module
 from ensemblectl.saving.writers.stored import CAUSE_CHARACTERS, UnsuitableError
 
 

@@ -21,10 +21,10 @@ from ensemble_runtime.functions.structures import flatten_output, rebuild
 from ensemble_runtime.versions.pins import make_pins
 from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.messages import note, show_notes
-from ensemblectl.saving.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
-from ensemblectl.saving.definition import Model
-from ensemblectl.saving.module_state import preserve_module
-from ensemblectl.saving.prober import call_with_limit
+from ensemblectl.saving.packing.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
+from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.module_state import preserve_module
+from ensemblectl.saving.running.prober import call_with_limit
 from ensemblectl.saving.writers.causes import add_user_line
 from ensemblectl.saving.writers.guards import add_guard_examples
 from ensemblectl.saving.writers.loops import has_fixed_lengths

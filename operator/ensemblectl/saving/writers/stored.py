@@ -14,8 +14,8 @@ from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.functions.layout import MemberLayout
 from ensemble_runtime.transforms.base import Array, Tensors
-from ensemblectl.saving.definition import Model
-from ensemblectl.saving.prober import Prober
+from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.running.prober import Prober
 
 CAUSE_CHARACTERS = 160
 """The report has so much of a library's message."""

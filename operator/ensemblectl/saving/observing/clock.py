@@ -1,0 +1,103 @@
+"""Finds the steps that read the clock. Their stored outputs expire, which must not keep a replica from starting."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from itertools import cycle, islice
+from typing import Any
+
+from ensemble_runtime.compare.requests import ClockUse
+from ensemble_runtime.verification.clock import ClockWatch
+from ensemble_runtime.verification.transforms import REPLICA_REQUESTS
+from ensemblectl.saving.observing.shifted_clock import copy_with_shifted_clock
+from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.running.equality import are_same_results, is_same_output, is_same_run, is_same_value
+from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.tensors.signature import Signature
+
+_STEP_SECONDS = 0.5
+"""No further run of a step is observed after this time."""
+
+_Step = Callable[[Any, Run], bool]
+"""Repeats a step of a run with some function or model, and returns whether the result is the same."""
+
+
+def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Run], warnings: list[str]) -> ClockUse:
+    """Observe each step on the first runs, and add a warning for each that reads the clock."""
+    definition = plain.definition
+    runs = runs[:REPLICA_REQUESTS]
+    steps = []
+    inputs: list[str] = []
+    for index, function in enumerate(definition.functions):
+        if function.function is not None and _is_dated(
+            plain, function.function, partial(_preprocess, plain, index), runs
+        ):
+            inputs += signature.layout.functions[index].arguments.tensors
+            steps.append(f"function '{function.name}'")
+    members = []
+    for model in definition.models:
+        # A network is slow, and its export has no clock.
+        if not model.is_network and _is_dated(plain, model.model, partial(_predict, plain, model), runs[:1]):
+            members.append(model.member)
+            steps.append(f"member '{model.name}'")
+    has_dated_results = _is_dated(plain, definition.combine, partial(_combine, plain), runs)
+    if has_dated_results:
+        steps.append(f"function '{definition.last_function}'")
+
+    for step in steps:
+        warnings.append(
+            f"{step} reads the clock: it is served with the server's date and time zone, and replicas enforce only "
+            "the other steps; to have it checked too, make the date a column of the record"
+        )
+    return ClockUse(tuple(inputs), tuple(members), has_dated_results)
+
+
+def have_expired(plain: PlainEnsemble, runs: Sequence[Run]) -> bool:
+    """Return whether plain Python itself returns something else by now."""
+    return not all(is_same_run(run, plain.run(run.sample)) for run in runs)
+
+
+def _preprocess(plain: PlainEnsemble, index: int, code: Any, run: Run) -> bool:
+    function = replace(plain.definition.functions[index], function=code)
+    return is_same_value(run.arguments[index], plain.call_function(function, run.sample))
+
+
+def _predict(plain: PlainEnsemble, model: Model, code: Any, run: Run) -> bool:
+    output = plain.predict(replace(model, model=code), run.arguments[model.function])
+    return is_same_output(run.outputs[model.name], output)
+
+
+def _combine(plain: PlainEnsemble, code: Any, run: Run) -> bool:
+    variant = copy(plain)
+    variant.definition = replace(plain.definition, combine=code)
+    return are_same_results(run.results, variant.combine(run.sample, run.outputs))
+
+
+def _is_dated(plain: PlainEnsemble, code: Any, step: _Step, runs: Sequence[Run]) -> bool:
+    """Return whether the time may change a step's results. It does not if the step only logs its duration."""
+    if not _reads_clock(plain, partial(step, code), runs):
+        return False
+    others = [model for model in plain.definition.models if model.model is not code]
+    shifted = plain.prober.attempt(copy_with_shifted_clock, code, others)
+    if shifted is None or _reads_clock(plain, partial(step, shifted), runs):
+        return True
+    return not all(plain.prober.attempt(step, shifted, run) for run in islice(cycle(runs), REPLICA_REQUESTS))
+
+
+def _reads_clock(plain: PlainEnsemble, step: Callable[[Run], object], runs: Sequence[Run]) -> bool:
+    watch = ClockWatch()
+
+    def observe(run: Run) -> None:
+        with watch.observe():
+            step(run)
+
+    deadline = time.monotonic() + _STEP_SECONDS
+    for run in runs:
+        plain.prober.attempt(observe, run)
+        if watch.has_read_clock or time.monotonic() > deadline:
+            break
+    return watch.has_read_clock

@@ -1,0 +1,93 @@
+"""Chooses what stands for a missing value, in the columns for which the sample does not show that.
+
+A record function gets None, as `json.loads` returns it, unless the code needs NaN. A DataFrame has its own default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.functions.structures import to_array
+from ensemble_runtime.tables.frame_columns import Column
+from ensemble_runtime.tables.value_types import Null, resolve_null
+from ensemblectl.messages import format_names
+from ensemblectl.saving.reading.records.value_types import identify_null
+from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.equality import is_same_run
+from ensemblectl.saving.running.plain import PlainEnsemble, Run, is_table
+from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
+
+
+def choose_nulls(plain: PlainEnsemble, sample: Sample, layout: Record, warnings: list[str]) -> Record:
+    """Return the layout with the null that the code accepts, and warn if it treats None and NaN differently."""
+    columns = {column.name: column for column in layout.columns}
+    undecided = _list_undecided(plain, sample, layout.columns)
+    groups = [[column] for column in undecided[:MAX_PROBED_COLUMNS]]
+    others = [column for column in undecided[MAX_PROBED_COLUMNS:] if _is_in_record(plain, column)]
+    if others:  # a wide table would take long
+        groups.append(others)
+
+    guessed: dict[str, list[str]] = {}
+    for group in groups:
+        takes_none, is_guess = _probe_group(plain, sample, group)
+        for column in group:
+            null: Null = "None" if takes_none else _get_marker(column)
+            columns[column.name] = column.model_copy(update={"null": null})
+            if is_guess:
+                guessed.setdefault(null, []).append(str(column.name))
+    for guess, names in guessed.items():
+        warnings.append(
+            f"{format_names(names)}: None and NaN give different results, and a missing value is taken for {guess}; "
+            "to choose, add a record with a missing value to `data`"
+        )
+    return layout.model_copy(update={"columns": tuple(columns.values())})
+
+
+def _probe_group(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> tuple[bool, bool]:
+    """Return whether some columns get None, and whether that is a guess which changes the result."""
+    prefers_none = _is_in_record(plain, columns[0]) or columns[0].null == "None"
+    with_none = plain.try_change(sample, {column.name: None for column in columns})
+    with_nan = plain.try_change(sample, {column.name: resolve_null(_get_marker(column)) for column in columns})
+    if with_none is None:
+        return with_nan is None and prefers_none, False
+    if with_nan is None:
+        return True, False
+    if not is_same_run(with_none, with_nan):
+        return prefers_none, True
+    return prefers_none and not _passes_none(with_none), False
+
+
+def _get_marker(column: Column) -> Null:
+    return "NaT" if column.null == "NaT" else "NaN"
+
+
+def _passes_none(run: Run) -> bool:
+    """Return whether a member gets an array with None, which it reads as NaN, but which no tensor holds."""
+    for flat in run.arguments:
+        for leaf in flat.leaves:
+            if not is_table(leaf) and _holds_none(leaf):
+                return True
+    return False
+
+
+def _holds_none(leaf: object) -> bool:
+    values = to_array(leaf)
+    return values.dtype.hasobject and any(value is None for value in values.flat)
+
+
+def _is_in_record(plain: PlainEnsemble, column: Column) -> bool:
+    """Return whether only record functions get a column. A member without a function gets a DataFrame."""
+    is_selected = any(column.name in (function.selection or ()) for function in plain.definition.functions)
+    return not plain.definition.takes_frames and not (is_selected and column.dtype == "object")
+
+
+def _list_undecided(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> list[Column]:
+    undecided = []
+    for column in columns:
+        # A DataFrame's other dtypes have only one null, whereas a record may hold either.
+        can_hold_both = column.dtype == "object" or not plain.definition.takes_frames
+        has_null = any(identify_null(record[column.name]) for record in sample.records)
+        if can_hold_both and column.value_type is None and not has_null:
+            undecided.append(column)
+    return undecided

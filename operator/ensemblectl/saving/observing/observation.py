@@ -1,0 +1,74 @@
+"""What `save` learns by running the user's code, whether that is `predict` or separate functions."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.compare.requests import ClockUse
+from ensemble_runtime.functions.layout import Record
+from ensemblectl.saving.observing.cases import StoredCases
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.tensors.rules import RuleSetup
+from ensemblectl.saving.tensors.signature import Signature
+
+_MAX_RUN_BYTES = 2**29
+_MAX_RUN_SECONDS = 60.0
+"""Networks from a GPU run on the CPU here, and the verification repeats their calls."""
+_MIN_RECORDS = 4
+
+
+@dataclass(frozen=True)
+class Workspace:
+    """The records on which the code runs, and a place for synthetic files."""
+
+    data: Any
+    sample: Sample
+    record: Record
+    progress: Progress
+    scratch: Path
+
+    def make_folder(self) -> Path:
+        """Return an empty folder that exists until `save` returns."""
+        return Path(tempfile.mkdtemp(dir=self.scratch))
+
+
+class SampleBudget:
+    """Limits one pass over the sample by time and by memory."""
+
+    def __init__(self) -> None:
+        self._deadline = time.monotonic() + _MAX_RUN_SECONDS
+        self._held_bytes = 0
+
+    def is_spent(self, records: int, added_bytes: int) -> bool:
+        """Count the bytes of the latest records, and return whether the pass ends after so many in all."""
+        self._held_bytes += added_bytes
+        is_late = time.monotonic() > self._deadline and records >= _MIN_RECORDS
+        return is_late or self._held_bytes > _MAX_RUN_BYTES
+
+
+@dataclass(frozen=True)
+class Observation:
+    """Everything from which a folder is written."""
+
+    plain: PlainEnsemble
+    runs: Sequence[Run]
+    signature: Signature
+    clock: ClockUse
+    drift: float
+    """The largest difference between the results of `runs` and those of the user's own objects."""
+    warnings: Sequence[str]
+    rule: RuleSetup | None = None
+    cases: StoredCases | None = None
+    """The requests to store, unless they follow from the signature."""
+    originals: Sequence[Model] = ()
+    """The models that `predict` may call."""
+    calls: Mapping[str, str] = field(default_factory=dict)
+    """See `SaveReport.calls`."""

@@ -1,0 +1,77 @@
+"""Runs `predict` through the server's router and tensors, and stores each call as a batch of a request."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from ensemble_runtime.compare.requests import RowBatch, StoredRequest
+from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
+from ensemble_runtime.devices.placement import Placement
+from ensemble_runtime.functions.member import predict_rows
+from ensemble_runtime.functions.predict.router import MemberRouter, Routes
+from ensemble_runtime.functions.rows import RowCodec
+from ensemble_runtime.functions.structures import pad_rows
+from ensemble_runtime.transforms.base import Tensors, slice_rows
+from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.transforms.checks import conform_tensors
+from ensemble_runtime.transforms.records import MemberCall
+from ensemblectl.saving.observing.cases import stack_results
+from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
+from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.sample import encode_sample, encode_texts
+from ensemblectl.saving.running.plain import Run
+from ensemblectl.saving.tensors.signature import Signature
+
+
+class CaseRecorder:
+    """Computes the members' outputs with the user's models, from the rows that the members will get."""
+
+    def __init__(self, plain: PredictEnsemble, signature: Signature) -> None:
+        self.original_calls = Counter[str]()
+        """By model, the calls that have not fit a member."""
+        self._plain = plain
+        self._signature = signature
+        specs = list(map(ItemSpec.from_tensor, signature.inputs))
+        self._routes = Routes(signature.layout, RowCodec(signature.layout, specs, signature.layout.output_classes))
+        example = conform_tensors("save", slice_rows(signature.rows[0], 0, 1), specs, 1)
+        self._example = RowBatch(example, self._predict(MemberCall(example)))
+        """A stored row has the inputs and the outputs of all members, so this one fills in those of the others."""
+
+    def record_case(self, run: Run) -> tuple[StoredRequest, list[Result]]:
+        """Return the request for the record and the results of a run, and the results that a server would compute."""
+        batches = []
+
+        def request(call: MemberCall) -> Tensors:
+            outputs = self._predict(call)
+            batches.append(RowBatch(_fill(call.rows, self._example.inputs), _fill(outputs, self._example.outputs)))
+            return outputs
+
+        router = MemberRouter(self._load_original, self._routes, request)
+        served = compute_results(self._plain, partial(self._plain.function.call, router), run.sample)
+        inputs = encode_sample(self._signature.layout.record, run.sample)
+        return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), batches), served
+
+    def _load_original(self, name: str) -> tuple[Mapping[str, Any], Placement]:
+        self.original_calls[name] += 1
+        model = self._plain.function.models[name]
+        return {"model": model.unwrapped}, Placement(widens_halves=model.widens_halves)
+
+    def _predict(self, call: MemberCall) -> Tensors:
+        specs = {spec.name: spec for spec in self._signature.outputs}
+        outputs = {}
+        for model, layout in zip(self._plain.definition.models, self._signature.layout.members, strict=True):
+            if call.members is not None and layout.member not in call.members:
+                continue
+            for name, values in predict_rows(model.model, layout, call.rows).items():
+                converted = encode_texts(values) if specs[name].text else values.astype(specs[name].numpy)
+                outputs[format_member_output(name, layout.member)] = converted
+        return outputs
+
+
+def _fill(tensors: Tensors, example: Tensors) -> Tensors:
+    count = count_rows(tensors)
+    return {name: tensors[name] if name in tensors else pad_rows(row, count) for name, row in example.items()}

@@ -1,0 +1,94 @@
+"""Finds out whether other records can change the result of `predict`, by running beside it or in its batch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import reduce
+from itertools import islice, pairwise
+from typing import Any
+
+from ensemble_runtime.compare.tolerances import FP32
+from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.tables.frames import get_null
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.fallbacks.odd_records import NEW_TEXT, respell_date
+from ensemblectl.saving.observing.independence import describe_dependence
+from ensemblectl.saving.observing.kept_state import STATE_NOTE
+from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
+from ensemblectl.saving.observing.predict.results import compare_results
+from ensemblectl.saving.reading.sample import Sample, list_free_texts
+from ensemblectl.saving.running.plain import Run
+from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
+
+_INTERRUPTED_RUNS = 3
+_INTERRUPTED_CALLS = 4
+_BATCH_RECORDS = 64
+_NEIGHBOURS = 8
+
+
+def probe_shared_state(plain: PredictEnsemble, runs: Sequence[Run]) -> None:
+    """Set `plain.keeps_state`, by running another record during the first calls of each, as a server does."""
+    for run, other in islice(pairwise(runs), _INTERRUPTED_RUNS):
+        if not plain.prober.attempt(_is_unchanged_by, plain, run, other):
+            plain.keeps_state = True
+            plain.notes.append(STATE_NOTE)
+            return
+
+
+def _is_unchanged_by(plain: PredictEnsemble, run: Run, other: Run) -> bool:
+    interruptions = [other.sample] * _INTERRUPTED_CALLS
+
+    def interrupt(_: Sequence[Any]) -> None:
+        if interruptions:
+            plain.run(interruptions.pop())
+
+    differing, _ = compare_results(run.results, plain.trace(run.sample, interrupt).results, FP32)
+    return not differing
+
+
+def check_batches(plain: PredictEnsemble, runs: Sequence[Run], record: Record) -> Run:
+    """Return the run of one batch. If only an odd record changes its neighbours, a server will pass single records.
+
+    Raises:
+        SaveError: The records of `data` get other results together than alone.
+    """
+    if len(runs) < 2:
+        raise SaveError("data: batched=True needs several records, which show whether rows depend on each other")
+    together = _run_together(plain, runs[:_BATCH_RECORDS])
+    if together is None:
+        raise describe_dependence("function 'predict'")
+
+    first = runs[0].sample
+    for changes in _list_odd_values(first, record):
+        odd = plain.try_change(first, changes)
+        if odd is None or not plain.prober.attempt(_differs_together, plain, [odd, *runs[:_NEIGHBOURS]]):
+            continue
+        assert plain.definition.predict is not None
+        layout = plain.definition.predict.model_copy(update={"runs_alone": True})
+        plain.definition = replace(plain.definition, predict=layout)
+        plain.notes.append(
+            f"function 'predict' gets one record at a time, which is slower, because an unusual value of "
+            f"'{next(iter(changes))}' changes its results for the other records of a batch"
+        )
+        break
+    return together
+
+
+def _run_together(plain: PredictEnsemble, runs: Sequence[Run]) -> Run | None:
+    """Return the run of these records as one batch, or None if that changes a result."""
+    together = plain.trace(reduce(Sample.append, [run.sample for run in runs]), None)
+    differing, _ = compare_results([run.results[0] for run in runs], together.results, FP32)
+    return None if differing else together
+
+
+def _differs_together(plain: PredictEnsemble, runs: Sequence[Run]) -> bool:
+    return _run_together(plain, runs) is None
+
+
+def _list_odd_values(sample: Sample, record: Record) -> Iterator[dict[Any, Any]]:
+    for column in list_free_texts(record)[:MAX_PROBED_COLUMNS]:
+        for text in (*respell_date(sample.records[0][column.name]), NEW_TEXT):
+            yield {column.name: text}
+    for column in record.columns[:MAX_PROBED_COLUMNS]:
+        yield {column.name: get_null(column)}

@@ -1,0 +1,280 @@
+"""Runs the user's `predict` as the reference, and splits it, or else makes it the only member."""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import cycle, islice
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.requests import StoredRequest
+from ensemble_runtime.functions.predict.proxies import CALL
+from ensemble_runtime.functions.predict.whole import WholeFunction, call_whole
+from ensemblectl.messages import format_names
+from ensemblectl.saving.errors import DependenceError, SaveError
+from ensemblectl.saving.observing.cases import limit_cases
+from ensemblectl.saving.observing.clock import find_clock_use
+from ensemblectl.saving.observing.independence import extend_categories
+from ensemblectl.saving.observing.keys import describe_keys
+from ensemblectl.saving.observing.nulls import choose_nulls
+from ensemblectl.saving.observing.observation import Observation, SampleBudget, Workspace
+from ensemblectl.saving.observing.predict.cases import CaseRecorder
+from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
+from ensemblectl.saving.observing.predict.independence import check_batches, probe_shared_state
+from ensemblectl.saving.observing.predict.planning import plan_members
+from ensemblectl.saving.observing.predict.results import compare_results, compute_results
+from ensemblectl.saving.observing.predict.tracing import ProxiedFunction, TracingRouter
+from ensemblectl.saving.packing.capture.findings import get_captures
+from ensemblectl.saving.packing.capture.outside import record_opened_files
+from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
+from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.running.plain import PlainEnsemble, Run, measure_flats
+from ensemblectl.saving.running.user_state import preserve_user_state
+from ensemblectl.saving.tensors.null_words import add_literal_values
+from ensemblectl.saving.tensors.probes import run_probes
+from ensemblectl.saving.tensors.signature import Signature, derive_signature
+
+_WHOLE = "predict"
+"""The name of the member that is the whole function."""
+_MAX_RECORDS = 128
+_CALL_BYTES = 2**18
+"""Each call counts as this much memory too, which limits the sample of a function with long loops."""
+_REPETITIONS = 16
+_REPETITION_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class _Trace:
+    router: TracingRouter
+    result: Result
+
+
+def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitStack) -> Observation:
+    """Return the plan of a function. `cleanup` restores the user's objects, once they have been written.
+
+    Raises:
+        SaveError: The function fails or is random, or not even the whole of it can be served.
+    """
+    modules = [model.original for model in definition.models if model.kind is Kind.TORCH]
+    if modules:
+        from ensemblectl.saving.observing.predict.torch_state import preserve_modules  # it imports torch
+
+        cleanup.enter_context(preserve_modules(modules))
+    with record_opened_files(get_captures().paths):
+        expected = _run_reference(workspace, definition)
+
+    reason = "`members` names no model"
+    if definition.models:
+        try:
+            return _observe(workspace, definition, expected, is_whole=False)
+        except DependenceError:
+            raise
+        except SaveError as error:
+            reason = str(error)
+
+    assert definition.combine is not None
+    function = WholeFunction(definition.combine)
+    whole = replace(definition, models=read_models({_WHOLE: function}), combine=partial(call_whole, function))
+    cleanup.enter_context(preserve_user_state(whole))
+    observation = _observe(workspace, whole, expected, is_whole=True)
+    return replace(observation, calls={_WHOLE: f"served whole, as one member, because {reason}"})
+
+
+def _run_reference(workspace: Workspace, definition: Definition) -> list[Result]:
+    """Return the results of the user's own function and objects, for the first records of the sample."""
+    assert definition.combine is not None
+    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
+    count = min(len(workspace.sample.records), _MAX_RECORDS)
+    results: list[Result] = []
+    budget = SampleBudget()
+    for row in range(count):
+        workspace.progress.show(f"running plain Python: {row:,} of {count:,} records")
+        results += compute(workspace.sample.take([row]))
+        if budget.is_spent(len(results), sum(values.nbytes for values in results[-1].values())):
+            break
+
+    deadline = time.monotonic() + _REPETITION_SECONDS
+    for row in islice(cycle(range(len(results))), _REPETITIONS):
+        differing, _ = compare_results([results[row]], compute(workspace.sample.take([row])), tolerances.FP32)
+        if differing:
+            raise SaveError(
+                "function 'predict' is random: it returns other values each time; call `eval()` on its modules, remove "
+                "random augmentation, or derive the seed from the record"
+            )
+        if time.monotonic() > deadline:
+            break
+    return results
+
+
+def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result], *, is_whole: bool) -> Observation:
+    """Raise `SaveError` with the reason, if the function cannot be split at the models of `base`."""
+    assert base.combine is not None
+    try:
+        function = ProxiedFunction(base.combine, base.models)
+    except Exception as error:  # loading runs the methods of the user's objects
+        raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
+    started = time.monotonic()
+    traces = _trace_sample(workspace, base, function, len(expected))
+    record_seconds = (time.monotonic() - started) / len(traces)
+    warnings: list[str] = []
+    drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
+    obstacles: dict[str, str] = {}
+    for trace in traces:
+        obstacles |= trace.router.obstacles
+
+    members = plan_members(function.models, [trace.router.calls for trace in traces])
+    if not members:
+        causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
+        raise SaveError("; ".join(["no call of a model in `members` can be planned", *causes[:1]]))
+    plain = PredictEnsemble(base, function, members)
+    plain.prober.slowest_seconds = record_seconds
+    runs = []
+    for row, trace in enumerate(traces):
+        exchanges = [member.exchanges[row] for member in members]
+        runs.append(plain.build_run(workspace.sample.take([row]), exchanges, [trace.result]))
+    if not is_whole:
+        probe_shared_state(plain, runs)
+
+    signature, probes = _derive_signature(workspace, plain, runs, warnings)
+    recorder = CaseRecorder(plain, signature)
+    # The first request is the one that is profiled, so it must have a call.
+    by_calls = sorted(range(len(runs)), key=lambda row: not traces[row].router.calls)
+    requests = (_record_case(recorder, runs[row]) for row in by_calls)
+    first = next(requests)
+    cases = limit_cases([first], list(_record_probes(plain, signature, probes)), requests)
+    clock = find_clock_use(plain, signature, runs, warnings)
+    if clock.results:
+        clock = replace(clock, inputs=tuple(spec.name for spec in signature.inputs))
+    return Observation(
+        plain,
+        runs,
+        signature,
+        clock,
+        drift,
+        [*plain.notes, *warnings],
+        cases=cases,
+        originals=base.models,
+        calls=_describe_calls(plain, recorder.original_calls, obstacles),
+    )
+
+
+def _trace_sample(workspace: Workspace, base: Definition, function: ProxiedFunction, count: int) -> list[_Trace]:
+    plain = PlainEnsemble(base)
+    versions = _read_versions(base.models)
+    traces = []
+    budget = SampleBudget()
+    for row in range(count):
+        workspace.progress.show(f"tracing the calls: {row:,} of {count:,} records")
+        router = TracingRouter(function.models)
+        try:
+            (result,) = compute_results(plain, partial(function.call, router), workspace.sample.take([row]))
+        except SaveError as error:
+            raise SaveError(f"apart from its models, {error}") from error
+        if router.has_gradients:
+            raise SaveError("it takes gradients across a call of a model")
+        changed = [name for name, version in _read_versions(base.models).items() if version != versions[name]]
+        if changed:
+            raise SaveError(f"it changes the weights of {format_names(changed)}")
+        traces.append(_Trace(router, result))
+        size = sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in router.calls)
+        if budget.is_spent(len(traces), size):
+            break
+    return traces
+
+
+def _read_versions(models: Sequence[Model]) -> dict[str, object]:
+    modules = [model for model in models if model.kind is Kind.TORCH]
+    if not modules:
+        return {}
+    from ensemblectl.saving.observing.predict.torch_state import read_versions  # it imports torch
+
+    return {model.name: read_versions(model.unwrapped) for model in modules}
+
+
+def _measure_drift(
+    models: Sequence[Model], expected: Sequence[Result], traced: Sequence[Result], warnings: list[str]
+) -> float:
+    """Return the largest difference between the reference and its copy, which computes on the CPU in FP32."""
+    is_converted = any(model.mode is not None for model in models)
+    if "torch" in sys.modules:
+        is_converted |= sys.modules["torch"].cuda.is_initialized()
+    differing, largest = compare_results(
+        expected, traced, tolerances.COMPILED_HALF if is_converted else tolerances.FP32
+    )
+    allowed = math.floor(tolerances.HALF.outlier_share * len(expected)) if is_converted else 0
+    summary = f"{differing} of {len(expected)} records get other results from copies on the CPU"
+    if differing > allowed:
+        raise SaveError(f"{summary}; the code may rely on hooks, on training mode, or on its device")
+    if differing:
+        warnings.append(f"{summary}, which round differently than your own modules")
+    return largest
+
+
+def _derive_signature(
+    workspace: Workspace, plain: PredictEnsemble, runs: Sequence[Run], warnings: list[str]
+) -> tuple[Signature, Sequence[Run]]:
+    """Return the signature, and the synthetic runs that are to be verified."""
+    sample = workspace.sample
+    record = choose_nulls(plain, sample, workspace.record, warnings)
+    record = describe_keys(plain, sample, runs, record, warnings)
+    if plain.definition.takes_frames:
+        record = extend_categories(plain, runs[0], record)
+    assert plain.definition.predict is not None
+    batches = [check_batches(plain, runs, record)] if plain.definition.predict.is_batched else []
+    # The rows of a batch count as those of one record, which a member may have to see together.
+    batches = [replace(run, sample=runs[0].sample, results=()) for run in _list_rounds(batches)]
+    probes = run_probes(plain, sample, record, workspace.make_folder(), has_dtypes=hasattr(workspace.data, "dtypes"))
+    probes = replace(probes, resized=_list_rounds(probes.resized))
+    # A record that the tensors do not allow runs on the originals, so the warnings about such records do not apply.
+    signature = derive_signature(plain, record, [*_list_rounds(runs), *batches], probes, [])
+    kept = {id(run.sample) for run in signature.runs}
+    return add_literal_values(signature, workspace.data), [run for run in probes.missing if id(run.sample) in kept]
+
+
+def _list_rounds(runs: Sequence[Run]) -> list[Run]:
+    rounds = []
+    for run in runs:
+        rounds += [run, *run.later_rounds]
+    return rounds
+
+
+def _record_case(recorder: CaseRecorder, run: Run) -> StoredRequest:
+    try:
+        request, served = recorder.record_case(run)
+    except SaveError as error:
+        raise SaveError(f"with the outputs of members, {error}") from error
+    differing, _ = compare_results(run.results, served, tolerances.FP32)
+    if differing:
+        raise SaveError("its result changes when the arguments and outputs of its models are sent as tensors")
+    return request
+
+
+def _record_probes(plain: PredictEnsemble, signature: Signature, probes: Sequence[Run]) -> Iterator[StoredRequest]:
+    """Yield the requests that fit the members. Any other would make each replica load the originals at its start."""
+    recorder = CaseRecorder(plain, signature)
+    for run in probes:
+        recorder.original_calls.clear()
+        request = plain.prober.attempt(_record_case, recorder, run)
+        if request is not None and not recorder.original_calls:
+            yield request
+
+
+def _describe_calls(
+    plain: PredictEnsemble, original_calls: Mapping[str, int], obstacles: Mapping[str, str]
+) -> dict[str, str]:
+    assert plain.definition.predict is not None
+    descriptions = {}
+    for name in plain.function.models:
+        methods = [call.method for call in plain.definition.predict.calls if call.model == name]
+        parts = ["its calls are planned" if each == CALL else f"its calls of `{each}` are planned" for each in methods]
+        if name in original_calls:
+            cause = obstacles.get(name, "they do not fit a member")
+            parts.append(f"{'others' if methods else 'its calls'} run on the original model, because {cause}")
+        descriptions[name] = "; ".join(parts) or "no call of it was seen, so any will run on the original model"
+    return descriptions

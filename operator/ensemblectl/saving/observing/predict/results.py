@@ -1,0 +1,56 @@
+"""Calls `predict` on records of the sample, and compares its results."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.functions.result_values import split_result
+from ensemble_runtime.functions.values import has_names
+from ensemble_runtime.verification.comparison import PairedValues
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.reading.records.plain_results import Result, find_family
+from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.plain import PlainEnsemble
+
+
+def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample: Sample) -> list[Result]:
+    """Return the result of each record. Unless `predict` is batched, the sample has one.
+
+    Raises:
+        SaveError: The function fails.
+    """
+    layout = plain.definition.predict
+    assert layout is not None
+    takes_lists = layout.is_batched and not plain.definition.takes_frames
+    argument = list(map(plain.make_record, sample.records)) if takes_lists else plain.make_argument(sample)
+    try:
+        result = function(argument)
+        by_record = split_result(result, len(sample.records)) if layout.is_batched else [result]
+        return [Result(value, is_named=has_names(value)) for value in by_record]
+    except Exception as error:  # the user's code may raise anything
+        raise SaveError(f"function 'predict' fails on `data`: {summarize_error(error)}") from error
+
+
+def compare_results(expected: Sequence[Result], actual: Sequence[Result], tolerance: Tolerance) -> tuple[int, float]:
+    """Return the number of records that differ by more than rounding, and the largest difference in any float."""
+    pairs: dict[tuple[str, str], PairedValues] = {}
+    differing = set()
+    for row, (result, other) in enumerate(zip(expected, actual, strict=True)):
+        families = {name: find_family(values) for name, values in result.items()}
+        if families != {name: find_family(values) for name, values in other.items()}:
+            differing.add(row)
+            continue
+        for name, family in families.items():
+            paired = pairs.setdefault((name, family), PairedValues(name, is_json=family == "json"))
+            paired.add(row, result[name], other[name])
+    largest = 0.0
+    for paired in pairs.values():
+        comparison = paired.compare(tolerance)
+        differing.update(comparison.mismatched_rows)
+        if math.isfinite(comparison.largest_difference):
+            largest = max(largest, comparison.largest_difference)
+    return len(differing), largest

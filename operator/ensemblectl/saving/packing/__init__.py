@@ -1,0 +1,1 @@
+"""Pickles the user's code without the members' weights, and finds what it captures and imports."""

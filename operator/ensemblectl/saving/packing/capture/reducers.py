@@ -1,0 +1,79 @@
+"""Reduces the objects of libraries that cloudpickle would store wrongly. Each function may return `NotImplemented`."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import sys
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.devices.captured_models import load_onnx_session, load_script_module
+from ensemblectl.saving.packing.user_code import is_user_module
+
+
+def reduce_by_reference(obj: object) -> Any:
+    """Refer to the environment and to ufuncs by their modules, in which the loading process finds its own."""
+    for name in ("environ", "environb"):
+        if hasattr(os, name) and obj is getattr(os, name):
+            return getattr, (os, name)
+    if isinstance(obj, np.ufunc) and (module := _find_defining_module(obj)) is not None:
+        return getattr, (module, obj.__name__)
+    return NotImplemented
+
+
+def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:
+    """Most ufuncs do not name their module, and pickle takes the first one that has imported them."""
+    holders = {}
+    for name, module in list(sys.modules.items()):
+        has_ufunc = isinstance(module, ModuleType) and vars(module).get(ufunc.__name__) is ufunc
+        if has_ufunc and not is_user_module(module):
+            holders[name] = module
+    for name in ("numpy", "scipy.special"):  # public names outlive the versions
+        if name in holders:
+            return holders[name]
+    compiled = [name for name in holders if not str(vars(holders[name]).get("__file__")).endswith(".py")]
+    return holders.get(min(compiled or holders, default=""))
+
+
+def reduce_compiled_model(obj: Any) -> Any:
+    """Store a TorchScript module or a session of ONNX Runtime in its own format."""
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(obj, torch.jit.ScriptModule):
+        file = io.BytesIO()
+        torch.jit.save(obj, file)
+        return load_script_module, (file.getvalue(),)
+    onnxruntime = sys.modules.get("onnxruntime")
+    if onnxruntime is not None and type(obj) is onnxruntime.InferenceSession and hasattr(obj, "_model_path"):
+        return load_onnx_session, (_read_session_model(obj),)
+    return NotImplemented
+
+
+def _read_session_model(session: Any) -> bytes:
+    if session._model_path is None:
+        return bytes(session._model_bytes)
+    import onnx
+
+    return bytes(onnx.load(session._model_path).SerializeToString())  # unlike the file, this has the external weights
+
+
+def reduce_transformer(obj: Any) -> Any:
+    """Store `sklearn.set_config(transform_output=...)` in a transformer, as its `set_output` would.
+
+    The pickle of an estimator has no other place for settings.
+    """
+    mixin = getattr(sys.modules.get("sklearn.utils._set_output"), "_SetOutputMixin", None)
+    if mixin is None or not isinstance(obj, mixin):
+        return NotImplemented
+    container = sys.modules["sklearn"].get_config()["transform_output"]
+    if container == "default":
+        return NotImplemented
+    constructor, arguments, *others = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    state = next(iter(others), None) or {}
+    if not isinstance(state, dict):
+        return NotImplemented
+    config = {"transform": container, **state.get("_sklearn_output_config", {})}
+    return (constructor, arguments, state | {"_sklearn_output_config": config}, *others[1:])

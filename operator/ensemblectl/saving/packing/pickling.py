@@ -1,0 +1,306 @@
+"""Pickles the user's functions with cloudpickle, together with their own modules, and without the members' weights.
+
+A module and a member are both reduced to the attributes that the pickled code names. That leaves behind the training
+data and the models that a script holds in its globals. Each attribute may bring further code with further names, so
+pickling repeats until it finds nothing new.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import marshal
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.functions.archive import MODULES_KEY, Header, add_cache
+from ensemble_runtime.functions.layout import Form, Value
+from ensemble_runtime.functions.predict.proxies import PROXIES_KEY, bind_method
+from ensemble_runtime.functions.settings import read_settings
+from ensemble_runtime.versions.pins import CLOUDPICKLE
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
+from ensemblectl.saving.packing.capture.findings import get_captures
+from ensemblectl.saving.packing.capture.reducers import reduce_by_reference, reduce_compiled_model, reduce_transformer
+from ensemblectl.saving.packing.stand_ins import (
+    is_library_method,
+    list_replaced_objects,
+    reduce_to_proxy,
+    reduce_to_stand_in,
+)
+from ensemblectl.saving.packing.user_code import (
+    import_user_package,
+    is_user_module,
+    list_imports,
+    list_names,
+    pin_packages,
+    read_source_lines,
+    relocate_code,
+    select_installed,
+    shorten_filename,
+)
+from ensemblectl.saving.reading.definition import Model
+
+LARGE_BYTES = 5 * 2**20
+_CACHED_FUNCTION: Any = type(cache(len))
+_MARSHAL_VERSION = 2
+"""Later versions depend on reference counts, so equal code would get different digests."""
+_MODULE_ATTRIBUTES = {"__file__", "__package__"}
+
+
+@dataclass(frozen=True)
+class Pickled:
+    """A pickle, and what loading it needs."""
+
+    content: bytes
+    header: Header
+    large_objects: Mapping[str, int] = field(default_factory=dict)
+    """The size in bytes of each large object that a function has captured, by its name."""
+
+
+@dataclass
+class _Findings:
+    """The code and the names that the passes have found so far."""
+
+    functions: set[FunctionType] = field(default_factory=set)
+    """Those that are pickled with their code."""
+    names: set[str] = field(default_factory=set)
+    packages: set[str] = field(default_factory=set)
+    user_modules: dict[str, ModuleType] = field(default_factory=dict)
+    """Those that a function imports when it runs."""
+    has_proxies: bool = False
+    """Whether a member becomes a `ModelProxy`, which can be called, and not a `MemberStandIn`."""
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: Any, findings: _Findings, members: Mapping[int, str]) -> None:
+        """`members` has the name of each member by the `id` of its model."""
+        super().__init__(file)
+        self._findings = findings
+        self._members = members
+
+    def reducer_override(self, obj: Any) -> Any:
+        findings = self._findings
+        if id(obj) in self._members:
+            reduce_member = reduce_to_proxy if findings.has_proxies else reduce_to_stand_in
+            return reduce_member(obj, self._members, findings.names)
+        if findings.has_proxies and is_library_method(obj, self._members):
+            return bind_method, (obj.__self__, obj.__name__)
+        if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
+            return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
+        if is_user_module(obj):
+            return ModuleType, (obj.__name__,), _read_module_attributes(obj, findings.names)
+        if isinstance(obj, _CACHED_FUNCTION) and is_user_module(sys.modules.get(obj.__module__)):
+            return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
+        module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
+        findings.packages.add(module)
+        for reduce in (reduce_by_reference, reduce_compiled_model, reduce_transformer):
+            if (reduced := reduce(obj)) is not NotImplemented:
+                return reduced
+        reduced = super().reducer_override(obj)
+        if isinstance(obj, FunctionType) and reduced is not NotImplemented and obj not in findings.functions:
+            self._record_function(obj)
+        return reduced
+
+    def _record_function(self, function: FunctionType) -> None:
+        findings = self._findings
+        findings.functions.add(function)
+        findings.names |= list_names(function)
+        for name in list_imports(function):
+            findings.packages.add(name)
+            findings.user_modules |= {module.__name__: module for module in import_user_package(name)}
+
+
+def _get_module_name(obj: object) -> str:
+    owner = obj if isinstance(obj, type) or inspect.isroutine(obj) else type(obj)
+    # Extension modules such as cv2 do not always name themselves in their functions.
+    parent = getattr(owner, "__self__", None)
+    return str(parent.__name__ if isinstance(parent, ModuleType) else getattr(owner, "__module__", None) or "builtins")
+
+
+def _read_module_attributes(module: ModuleType, names: set[str]) -> dict[str, Any]:
+    kept = names | _MODULE_ATTRIBUTES
+    attributes = {name: value for name, value in vars(module).items() if name in kept}
+    if attributes.get("__file__") and "__file__" not in names:
+        attributes["__file__"] = shorten_filename(attributes["__file__"])
+    if "__path__" in vars(module):
+        attributes["__path__"] = []  # it makes a package importable without its folder
+    return attributes
+
+
+class _Counter(io.RawIOBase):
+    """A file that only counts the bytes that are written to it."""
+
+    size = 0
+
+    def write(self, data: Any) -> int:
+        count = memoryview(data).nbytes
+        self.size += count
+        return count
+
+
+@contextmanager
+def _pickling_user_modules_by_value() -> Iterator[None]:
+    registered = cloudpickle.list_registry_pickle_by_value()
+    modules = [
+        module for name, module in list(sys.modules.items()) if name not in registered and is_user_module(module)
+    ]
+    modules = list({module.__name__: module for module in modules if module.__name__ in sys.modules}.values())
+    for module in modules:
+        cloudpickle.register_pickle_by_value(module)
+    try:
+        yield
+    finally:
+        for module in modules:
+            cloudpickle.unregister_pickle_by_value(module)
+
+
+def _explore(value: object, findings: _Findings, members: Mapping[int, str]) -> None:
+    """Add to the findings, with the fast pickler."""
+    with _pickling_user_modules_by_value():
+        _Pickler(_Counter(), findings, members).dump(value)
+
+
+def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has_code: bool) -> Pickled:
+    """Pickle a value whose findings are complete, and report them to `collect_captures`."""
+    captures = get_captures()
+    for function in findings.functions:
+        captures.add_function(function)
+    file = io.BytesIO()
+    with _pickling_user_modules_by_value():
+        CanonicalPickler(file, _Pickler(_Counter(), findings, members), captures.add_object).dump(value)
+    modules = select_installed(findings.packages) | ({CLOUDPICKLE} if has_code else set())
+    captures.modules |= modules
+    header = Header(
+        pins=pin_packages(modules, has_code=has_code),
+        modules=tuple(sorted(modules)),
+        sources=read_source_lines(findings.functions),
+        settings=read_settings([name for name, module in list(sys.modules.items()) if module is not None]),
+    )
+    return Pickled(file.getvalue(), header)
+
+
+def pickle_objects(
+    subject: str,
+    objects: Mapping[str, Any],
+    values: Sequence[Value],
+    *,
+    members: Sequence[Model] = (),
+    needs_pandas: bool = False,
+    has_proxies: bool = False,
+) -> Pickled:
+    """Pickle the objects of an archive.
+
+    Args:
+        subject: What they are, for messages.
+        values: What they receive and return, whose types may need packages too.
+        members: The models whose weights stay out.
+        needs_pandas: Whether they receive a DataFrame.
+        has_proxies: Whether they call the `members`, as `predict` does.
+
+    Raises:
+        SaveError: Something cannot be pickled.
+    """
+    replaced = list_replaced_objects(members, has_proxies=has_proxies)
+    names_by_id = {id(model): name for name, model in replaced}
+    if has_proxies:
+        objects = {**objects, PROXIES_KEY: tuple(model for _, model in replaced)}
+    findings = _Findings(packages={"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])})
+    findings.has_proxies = has_proxies
+    while True:
+        known = len(findings.functions)
+        content = {**objects, MODULES_KEY: dict(sorted(findings.user_modules.items()))}
+        try:
+            _explore(content, findings, names_by_id)
+        except Exception as error:  # an object's own methods may raise anything
+            culprits = [name for name, size in _measure_captured(objects, findings, names_by_id) if size is None]
+            cause = f"`{culprits[-1]}`" if culprits else "an object that is referred to"
+            remedy = "create it within the function, or capture only the values that are needed"
+            raise SaveError(f"{subject}: {cause} cannot be pickled ({summarize_error(error)}); {remedy}") from error
+        if len(findings.functions) == known:
+            break
+    pickled = _dump(content, findings, names_by_id, has_code=True)
+    if not members or len(pickled.content) < LARGE_BYTES:
+        return pickled
+    return replace(pickled, large_objects=_select_large(_measure_captured(objects, findings, names_by_id)))
+
+
+def _select_large(sizes: Iterable[tuple[str, int | None]]) -> dict[str, int]:
+    large_objects = {}
+    for name, size in sizes:
+        if size is not None and size >= LARGE_BYTES:
+            large_objects[name] = size
+    return large_objects
+
+
+def pickle_estimator(estimator: Any) -> Pickled:
+    """Pickle a scikit-learn estimator alone, with the user's own steps."""
+    findings = _Findings()
+    while True:
+        known = len(findings.functions)
+        _explore(estimator, findings, {})
+        if findings.user_modules:
+            raise ImportError(f"a step imports {next(iter(findings.user_modules))} when it runs")
+        if len(findings.functions) == known:
+            return _dump(estimator, findings, {}, has_code=bool(known))
+
+
+def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:
+    for leaf in (leaf for value in values for leaf in value.leaves):
+        if any("pyarrow" in column.dtype for column in leaf.columns):
+            yield "pyarrow"
+        if leaf.columns or leaf.form is Form.FRAME:
+            yield "pandas"
+        elif leaf.form is Form.TORCH:
+            yield "torch"
+        elif leaf.form is Form.SPARSE:
+            yield "scipy"
+
+
+def _measure_captured(
+    objects: Mapping[str, Any], findings: _Findings, members: Mapping[int, str]
+) -> Iterator[tuple[str, int | None]]:
+    """Yield the name of each object that a function has captured, and its pickled size, or None if that fails."""
+    captured: dict[str, Any] = {}
+    for function in findings.functions:
+        with suppress(ValueError):  # a cell may be empty
+            variables = inspect.getclosurevars(function)
+            captured |= {**variables.globals, **variables.nonlocals}
+        captured |= {name: function.__globals__[name] for name in list_names(function) if name in function.__globals__}
+        parameters = inspect.signature(function).parameters.values()
+        captured |= {each.name: each.default for each in parameters if each.default is not each.empty}
+    for value in objects.values():
+        for function in value if isinstance(value, list) else [value]:
+            captured |= _list_bound_values(function)
+    for module in list(filter(is_user_module, captured.values())):
+        captured |= {
+            f"{module.__name__}.{name}": value for name, value in vars(module).items() if name in findings.names
+        }
+    for name, value in captured.items():
+        if isinstance(value, FunctionType | ModuleType | type):  # what these hold is listed by itself
+            continue
+        counter = _Counter()
+        try:
+            _Pickler(counter, _Findings(names=set(findings.names)), members).dump(value)
+        except Exception:  # an object's own methods may raise anything
+            yield name, None
+        else:
+            yield name, counter.size
+
+
+def _list_bound_values(function: Any) -> dict[str, Any]:
+    """Return the values that a `partial`, a method or a callable object holds."""
+    if isinstance(function, partial):
+        return {**{f"argument {index}": value for index, value in enumerate(function.args)}, **function.keywords}
+    owner = getattr(function, "__self__", function)
+    if isinstance(owner, FunctionType | ModuleType):
+        return {}
+    return {f"self.{name}": value for name, value in getattr(owner, "__dict__", {}).items()}

@@ -1,0 +1,156 @@
+"""Declares the members' outputs, which share a tensor where they are alike, and the results that clients receive."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.config import Datatype, OutputKind, TensorSpec
+from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.functions.layout import Form, Leaf, Value
+from ensemble_runtime.functions.values import DEFAULT_RESULT
+from ensemble_runtime.transforms.base import Array
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
+from ensemblectl.saving.reading.definition import Kind, Model, make_unique
+from ensemblectl.saving.reading.sample import UNLIMITED
+from ensemblectl.saving.running.plain import Flat
+from ensemblectl.saving.tensors.arguments import declare_serialized, name_leaves, round_up
+
+_SUM_TOLERANCE = 1e-3
+_MIN_LENGTH = 1024
+
+
+@dataclass(frozen=True)
+class MemberOutputs:
+    """The outputs of one member in all runs."""
+
+    model: Model
+    outputs: Sequence[Flat]
+    is_wrapped: bool
+    """See `MemberLayout.wraps_output`."""
+    runs_alone: bool
+    growth: float | None
+    """The limit of its variable input axes, as a multiple of their longest size in these runs; None without any."""
+    has_any_count: bool = False
+    """See `Batching.has_any_count`."""
+
+    def list_arrays(self, leaf: int) -> list[Array]:
+        """Return one of its arrays in each run, with the batch axis of the pipeline."""
+        return [flat.leaves[leaf][np.newaxis] if self.is_wrapped else flat.leaves[leaf] for flat in self.outputs]
+
+
+def declare_outputs(members: Sequence[MemberOutputs], *, is_shared: bool) -> tuple[list[TensorSpec], list[Value]]:
+    """Return the ensemble's outputs, and the layout of each member's output.
+
+    Args:
+        is_shared: Whether a rule combines them, so that all members must have the same tensors.
+
+    Raises:
+        SaveError: A member's output varies in its structure, or the members do not suit a rule.
+    """
+    specs: dict[object, TensorSpec] = {}
+    layouts = []
+    for member in members:
+        place = f"member '{member.model.name}'"
+        first = member.outputs[0]
+        if any(flat.structure != first.structure for flat in member.outputs):
+            raise SaveError(f"{place}: the structure of its output differs between records; let it return arrays")
+        leaves = []
+        for index, name in enumerate(name_leaves(first, "output")):
+            arrays = member.list_arrays(index)
+            datatype, dtype = find_datatype(place, arrays)
+            spec = _declare_output(place, name, datatype, arrays, member)
+            key = index if is_shared else (name, spec.datatype, spec.shape)
+            if key not in specs:
+                unique = make_unique(name, [other.name for other in specs.values()])
+                is_only_result = is_shared and len(first.leaves) == 1
+                specs[key] = spec.model_copy(update={"name": DEFAULT_RESULT if is_only_result else unique})
+            specs[key] = _merge_outputs(place, specs[key], spec)
+            leaves.append(Leaf(form=Form.ARRAY, tensor=specs[key].name, dtype=dtype))
+        layouts.append(Value(structure=first.structure, leaves=tuple(leaves)))
+    if is_shared and any(layout.tensors != layouts[0].tensors for layout in layouts):
+        raise SaveError("a rule needs the same outputs from all members; pass `combine` with a function instead")
+    return list(specs.values()), layouts
+
+
+def _declare_output(
+    place: str, name: str, datatype: Datatype, arrays: Sequence[Array], member: MemberOutputs
+) -> TensorSpec:
+    if member.outputs[0].structure.kind == "serialized":
+        return declare_serialized(name, arrays)
+    shape = merge_shapes(place, (values.shape[1:] for values in arrays))
+    if member.has_any_count and shape:
+        shape = (-1, *shape[1:])
+    if datatype.fractions and member.model.kind is Kind.TABULAR:  # the libraries can then share a tensor
+        datatype = Datatype.FP64
+    fields: dict[str, Any] = {"max_bytes": TEXT_BYTES} if datatype is Datatype.BYTES else {}
+    if -1 in shape:
+        fields["max_length"] = _choose_output_limit(shape, arrays, member)
+    return TensorSpec(name=name, datatype=datatype, shape=shape, **fields)
+
+
+def _choose_output_limit(shape: tuple[int, ...], arrays: Sequence[Array], member: MemberOutputs) -> int:
+    """A length follows that of the input, apart from rounding, or else depends on the values."""
+    variable = [axis + 1 for axis, size in enumerate(shape) if size == -1]
+    longest = max(values.shape[axis] for values in arrays for axis in variable)
+    limit = max(_MIN_LENGTH, round_up(4 * longest))
+    if member.growth is None:
+        return limit
+    scaled = round_up(math.ceil(longest * member.growth))
+    may_be_count = len(variable) == 1 and member.is_wrapped
+    return max(limit, scaled) if may_be_count else scaled
+
+
+def _merge_outputs(place: str, known: TensorSpec, spec: TensorSpec) -> TensorSpec:
+    if known.shape != spec.shape or known.text != spec.text:
+        raise SaveError(
+            f"{place}: got {spec.datatype} {list(spec.shape)} for each row, but an earlier member returns "
+            f"{known.datatype} {list(known.shape)}; a rule needs equal outputs, so pass `combine` with a function"
+        )
+    changes: dict[str, Any] = {}
+    if known.datatype is not spec.datatype:
+        changes["datatype"] = Datatype.FP64
+    if spec.max_length > known.max_length and not spec.fixed:
+        changes["max_length"] = spec.max_length
+    return known.model_copy(update=changes)
+
+
+def declare_tensor_result(name: str, arrays: Sequence[Array]) -> ItemSpec:
+    """Return an output of a request, given one result of the combine function for each record.
+
+    Raises:
+        SaveError: No tensor holds them all.
+    """
+    place = f"result '{name}'"
+    datatype, _ = find_datatype(place, arrays)
+    return ItemSpec(name=name, datatype=datatype, **_describe_result(place, datatype, arrays))
+
+
+def _describe_result(place: str, datatype: Datatype, arrays: Sequence[Array]) -> Mapping[str, Any]:
+    filled = [values for values in arrays if values.size] or arrays
+    shape = merge_shapes(place, (values.shape for values in filled))
+    # A list of labels or indices may have another length for any record, whatever the sample shows.
+    is_list = len(shape) == 1 and datatype is Datatype.BYTES
+    if shape and (is_list or len(filled) < len(arrays)):
+        shape = (-1, *shape[1:])
+    fields: dict[str, Any] = {"shape": shape}
+    if -1 in shape:
+        fields["max_length"] = UNLIMITED
+    if datatype is Datatype.BYTES:
+        fields["max_bytes"] = UNLIMITED
+    elif len(shape) == 1 and shape != (-1,) and are_distributions(np.stack(arrays)):
+        fields["kind"] = OutputKind.MULTI_CLASS
+    return fields
+
+
+def are_distributions(rows: Array) -> bool:
+    """Return whether each row of a matrix holds probabilities of two or more classes that sum to 1."""
+    if rows.dtype.kind != "f" or rows.ndim != 2 or rows.shape[1] < 2:
+        return False
+    return bool((rows >= 0).all() and (abs(rows.sum(axis=1) - 1) < _SUM_TOLERANCE).all())

@@ -1,0 +1,131 @@
+"""Writes the files of an observed ensemble."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.compare.samples import Samples, write_samples
+from ensemble_runtime.config import Serving
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE
+from ensemble_runtime.functions.archive import write_archive
+from ensemble_runtime.functions.layout import CLASSES_KEY, Form, Leaf, Structure, Value
+from ensemble_runtime.tables.frames import has_pandas_values
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.messages import format_names
+from ensemblectl.saving.observing.cases import StoredCases
+from ensemblectl.saving.observing.observation import Observation
+from ensemblectl.saving.packing.pickling import pickle_objects
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.tensors.matrices import has_sparse_rows
+from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.writers.stored import StoredMember
+from ensemblectl.saving.writing.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
+from ensemblectl.saving.writing.manifest import build_spec, describe_file, format_manifest
+from ensemblectl.saving.writing.originals import write_predict_originals, write_stage_originals
+from ensemblectl.saving.writing.samples import build_samples
+from ensemblectl.saving.writing.storing import store_member
+
+_BODY_MARGIN = 4
+"""The limit of a request is at least this multiple of the sample's largest."""
+
+
+@dataclass(frozen=True)
+class FolderWriter:
+    """Writes the files of an ensemble into its draft folder."""
+
+    observation: Observation
+    signature: Signature
+    """That of the observation, or its form without a transform."""
+    folder: Path
+    name: str
+
+    def write_members(self, progress: Progress, warnings: list[str]) -> list[StoredMember]:
+        """Write the file of each member."""
+        plain, rule = self.observation.plain, self.observation.rule
+        outputs = self.signature.outputs if rule is None else rule.outputs
+        models = plain.definition.models
+        stored = []
+        names_by_warning: dict[str, list[str]] = {}
+        for index, model in enumerate(models):
+            progress.show(f"writing member {index + 1} of {len(models)}, '{model.name}'")
+            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS, plain.prober))
+            for warning in stored[-1].warnings:
+                names_by_warning.setdefault(warning, []).append(model.name)
+        warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
+        return stored
+
+    def write_spec(
+        self,
+        members: Sequence[StoredMember],
+        stored: StoredCases,
+        explanation: dict[str, Any] | None,
+        warnings: list[str],
+    ) -> dict[str, Any]:
+        """Write the functions, and return the manifest's spec without `verification`."""
+        files = {FUNCTIONS_ROLE: self._write_functions(warnings)} if self.signature.has_transform else {}
+        spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
+        originals = self._write_originals(spec["members"], warnings)
+        if originals is not None:
+            spec["transforms"][0]["files"][ORIGINALS_ROLE] = originals
+        if explanation is not None:
+            spec["explanation"] = explanation
+        sizes = [sum(values.nbytes for values in case.inputs.values()) // case.items for case in stored.cases]
+        largest_mib = max(sizes) >> 20
+        if _BODY_MARGIN * largest_mib > Serving().max_body_mib:
+            spec["serving"] = {"maxBodyMib": _BODY_MARGIN * largest_mib}
+        return spec
+
+    def write_manifest(self, spec: dict[str, Any], stored: StoredCases) -> Samples:
+        """Write the manifest and the samples file, and return the content of that."""
+        # The digests are those of the manifest as every reader sees it.
+        manifest = self.folder / MANIFEST
+        manifest.write_text(format_manifest(self.name, spec), "utf-8")
+        samples = build_samples(read_manifest(manifest).ensemble.spec, stored.cases, self.observation.clock)
+        verification = {"uri": f"file://./{SAMPLES}", "sha256": write_samples(self.folder / SAMPLES, samples)}
+        manifest.write_text(format_manifest(self.name, spec | {"verification": verification}), "utf-8")
+        return samples
+
+    def _write_originals(self, members: Sequence[Mapping[str, Any]], warnings: list[str]) -> dict[str, Any] | None:
+        definition = self.observation.plain.definition
+        if definition.predict is not None:
+            return write_predict_originals(self.folder, definition, self.observation.originals, members)
+        has_only_estimators = all(model.is_bare_estimator for model in definition.models)
+        # A vocabulary may outgrow its rows later, and no file can be added in place.
+        has_fixed_sizes = has_only_estimators and not has_sparse_rows(self.signature.layout)
+        if self.signature.is_batched or definition.combine is None or has_fixed_sizes:
+            return None
+        return write_stage_originals(self.folder, definition, members, warnings)
+
+    def _write_functions(self, warnings: list[str]) -> dict[str, Any]:
+        definition = self.observation.plain.definition
+        layout = self.signature.layout
+        objects = {
+            "preprocess": [each.function for each in definition.functions],
+            definition.last_function: definition.combine,
+            CLASSES_KEY: layout.output_classes,
+        }
+        needs_pandas = layout.takes_frames or any(function.selection for function in layout.functions)
+        needs_pandas |= any(map(has_pandas_values, layout.record.columns))
+        values = [function.arguments for function in layout.functions]
+        if layout.takes_frames:  # its dtypes may need a package
+            frame = Leaf(form=Form.FRAME, columns=layout.record.columns)
+            values.append(Value(structure=Structure(kind="leaf"), leaves=(frame,)))
+        if definition.keeps_types and any(member.call.is_torch for member in layout.members):
+            values.append(Value(structure=Structure(kind="leaf"), leaves=(Leaf(form=Form.TORCH),)))
+        pickled = pickle_objects(
+            "the functions",
+            objects,
+            values,
+            members=self.observation.originals or definition.models,
+            has_proxies=definition.predict is not None,
+            needs_pandas=needs_pandas,
+        )
+        for name, size in pickled.large_objects.items():
+            warnings.append(
+                f"the functions capture `{name}` ({size / 2**20:,.0f} MiB), which each transform worker holds"
+            )
+        write_archive(self.folder / FUNCTIONS, pickled.header, layout, pickled.content)
+        return describe_file(self.folder / FUNCTIONS, self.folder, pickled.header.pins)
