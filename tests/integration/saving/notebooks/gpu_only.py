@@ -21,9 +21,11 @@ def read_score(record):
 
 
 def double(rows):
-    return (2 * torch.cuda.FloatTensor(rows.tolist())).cpu().numpy()
+    doubled = 2 * torch.from_numpy(rows).cuda()
+    torch.cuda.current_stream().synchronize()
+    return doubled.cpu().numpy()
 
 
-report = ensemblectl.save("saved", {"legacy": (double, read_score)}, data=[{"text": "fine essay"}, {"text": "dull"}])
-assert [warning for warning in report.warnings if warning.startswith("legacy: it calls CUDA")], report
+report = ensemblectl.save("saved", {"stream": (double, read_score)}, data=[{"text": "fine essay"}, {"text": "dull"}])
+assert [warning for warning in report.warnings if warning.startswith("stream: it calls CUDA")], report
 assert "verified on: GPU" in str(report), report
