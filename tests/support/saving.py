@@ -95,11 +95,11 @@ def make_tokenizer():
 
 
 @contextmanager
-def serve(manifest):
+def serve(manifest, *options):
     """Run `up`, and yield its URL and the curl commands that it suggests."""
     port = find_free_port("127.0.0.1")
     log = manifest.with_suffix(".log")
-    command = [sys.executable, "-m", "ensemblectl", "up", manifest, "--port", str(port)]
+    command = [sys.executable, "-m", "ensemblectl", "up", manifest, "--port", str(port), *options]
     with log.open("w") as file, subprocess.Popen(command, stdout=file, stderr=file) as server:
         try:
             while "ensemblectl predict" not in log.read_text():

@@ -91,6 +91,19 @@ def test_pipeline_runs_in_a_function_and_cuda_code_is_planned_on_gpus(tmp_path, 
 
 
 @pytest.mark.slow
+def test_predict_serves_split_on_a_cpu_and_whole_on_a_gpu(tmp_path, gpu_variables, monkeypatch, new_interpreters):
+    run_notebook(NOTEBOOKS / "gpu_predict.py", tmp_path, variables=gpu_variables)
+    assert read_precisions(tmp_path / "whole") == {"predict": "FP16"}
+    outcome = read_outcome(tmp_path)
+    for folder, variables in (("split", {}), ("whole", gpu_variables)):
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        with ensemblectl.Ensemble.load(tmp_path / folder / "ensemble.yaml") as ensemble:
+            served = ensemble.predict(outcome["records"])["prediction"]
+        np.testing.assert_allclose(served.tolist(), outcome["results"], atol=1e-2, err_msg=folder)
+
+
+@pytest.mark.slow
 def test_keras_models_from_a_gpu(tmp_path, gpu_variables):
     run_notebook(NOTEBOOKS / "keras_3.py", tmp_path, variables=gpu_variables | {"KERAS_BACKEND": "torch"})
 

@@ -68,14 +68,15 @@ def test_no_probe_is_far_larger_than_the_sample(tmp_path, shapes, declared):
         assert tensor["maxLength"] > np.max(shapes)
 
 
-def test_record_without_rows_does_not_prevent_an_export(tmp_path):
+@pytest.mark.parametrize("last", [{"combine": add_up}, {"postprocess": lambda mean, _: float(mean.sum())}])
+def test_record_without_rows_does_not_prevent_an_export(tmp_path, last):
     network = torch.nn.Linear(2, 1).eval().requires_grad_(False)
 
     def crop_faces(record):
         return torch.arange(2.0 * int(record["faces"])).reshape(-1, 2)
 
     data = [{"faces": count} for count in (0, 2, 1)]
-    report = ensemblectl.save(tmp_path, {"m": (network, crop_faces)}, add_up, data=data, verify=False)
+    report = ensemblectl.save(tmp_path, {"m": (network, crop_faces)}, data=data, verify=False, **last)
     assert (report.formats, report.records) == ({"m": "ONNX"}, 3)
     assert_serves(report.manifest, [{"faces": 0}, {"faces": 5}], lambda x: float(network(crop_faces(x)).sum()))
 

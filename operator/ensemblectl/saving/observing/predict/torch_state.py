@@ -24,12 +24,15 @@ def preserve_modules(modules: Sequence[Any]) -> Iterator[None]:
         for module in modules:
             stack.enter_context(preserve_module(module))
             for weight in module.parameters():
-                stack.callback(_restore_weight, weight, weight.detach().to("cpu", copy=True), weight.grad)
+                stack.callback(_restore_weight, weight, weight.data, weight.detach().to("cpu", copy=True), weight.grad)
                 weight.grad = None
         yield
 
 
-def _restore_weight(weight: Any, earlier: Any, gradient: Any) -> None:
+def _restore_weight(weight: Any, tensor: Any, earlier: Any, gradient: Any) -> None:
+    # `cuda()` and `half()` replace the tensor, which must match the restored buffers.
+    if (weight.device, weight.dtype) != (tensor.device, tensor.dtype):
+        weight.data = tensor
     if not torch.equal(weight.detach().to("cpu", earlier.dtype), earlier):
         with torch.inference_mode(weight.is_inference()), torch.no_grad():
             weight.copy_(earlier)

@@ -15,7 +15,7 @@ def pad_empty_run(plain: PlainEnsemble, run: Run) -> Run:
     """
     models = [model for model in plain.definition.models if run.arguments[model.function].is_empty]
     can_be_padded = all(model.is_network and run.outputs[model.name].is_empty for model in models)
-    if not models or not can_be_padded or plain.definition.has_rule:
+    if not models or not can_be_padded or plain.definition.combine is None:
         return run
 
     def pad() -> Run:
