@@ -108,7 +108,8 @@ class ResultWriter:
         return tensors
 
 
-def _find_scalar_type(spec: ItemSpec) -> type | None:
+def _find_scalar_type(spec: ItemSpec) -> Any:
+    """Return the class of the Python scalars that an output holds exactly, or None."""
     if spec.shape or spec.is_json:
         return None
     return str if spec.text and spec.is_unpadded else _SCALAR_TYPES.get(spec.datatype)
