@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.functions.layout import Form
@@ -21,6 +22,7 @@ from ensemble_runtime.transforms.checks import conform_tensors, has_shape
 from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError, WholeResult
 
 _SCALAR_TYPES: dict[str, type] = {"FP64": float, "INT64": int, "BOOL": bool}
+_MAX_UNCHECKED_CHARACTERS = MAX_PADDED_TEXT_BYTES // 4
 _REMEDY = "only `:predict` and `/invocations` return that; for tensors, add such a record to `data`, and save again"
 
 
@@ -73,6 +75,8 @@ class ResultWriter:
             value = result[name]
             if type(value) is not scalar_type:
                 return None
+            if scalar_type is str and len(value) > _MAX_UNCHECKED_CHARACTERS:
+                return None
             try:
                 tensors[name] = np.array(value.encode(), object) if scalar_type is str else np.array(value, scalar_type)
             except (OverflowError, UnicodeError):
@@ -112,7 +116,7 @@ def _find_scalar_type(spec: ItemSpec) -> Any:
     """Return the class of the Python scalars that an output holds exactly, or None."""
     if spec.shape or spec.is_json:
         return None
-    return str if spec.text and spec.is_unpadded else _SCALAR_TYPES.get(spec.datatype)
+    return str if spec.text and spec.itemsize > MAX_PADDED_TEXT_BYTES else _SCALAR_TYPES.get(spec.datatype)
 
 
 def _dump_result(result: Any) -> WholeResult:

@@ -53,6 +53,10 @@ def find_form(value: object) -> Form | None:
 def to_array(value: Any) -> Array:
     """Return an array, a tensor, a list or a scalar as NumPy. Texts are `str` objects."""
     form = Form.ARRAY if type(value) is np.ndarray else find_form(value)
+    if isinstance(value, list | tuple) and _starts_with_text(value):  # NumPy would pad each text to the longest
+        texts = np.array(value, object)
+        if set(map(type, texts.flat)) == {str}:
+            return texts
     if form is Form.TORCH:
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) == "torch.bfloat16" else value
@@ -66,6 +70,12 @@ def to_array(value: Any) -> Array:
     if values.dtype.kind == "O" and not has_texts:  # a DataFrame that mixes floats and Booleans gives objects
         return np.array(values.tolist()).reshape(values.shape)
     return values
+
+
+def _starts_with_text(value: Any) -> bool:
+    while isinstance(value, list | tuple) and value:
+        value = value[0]
+    return isinstance(value, str)
 
 
 def _holds_scalars(values: list[Any]) -> bool:
