@@ -81,7 +81,8 @@ def test_nothing_that_was_generated_outlives_its_cause(tmp_path):
     ensemblectl.save(tmp_path / "old", members, data=DATA, weights=[1, 2], explain=True, verify=False)
     report = save(tmp_path / "old")
     assert read_spec(report.manifest) == read_spec(save(tmp_path / "new").manifest)
-    assert not report.warnings
+    (warning,) = report.warnings
+    assert warning.startswith("clients of the earlier version would notice: output 'prediction'")
 
 
 @pytest.mark.parametrize("name", ["batched", "python-member", "records", "rule"])
