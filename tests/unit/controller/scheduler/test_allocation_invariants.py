@@ -24,6 +24,8 @@ GIB = 2**30
 TYPES = {"big": (40, 0.01), "small": (16, 0.03)}
 """Memory in GiB and seconds per row, by device type."""
 CORE_GIB = 2
+CPU_DEVICE_GIB = 3
+"""What a pod requests for each CPU device, so that memory can run out before the cores do."""
 
 
 def solve(problem: Problem) -> Plan:
@@ -38,6 +40,14 @@ def _node(index: int, drawn: tuple[int, str, int]) -> Node:
     return Node(name, True, None, devices, millis, memory, millis, memory)
 
 
+def compute_pod_memory(devices) -> Counter[str]:
+    sizes = Counter[str]()
+    for device in devices:
+        if device.kind is DeviceKind.CPU:
+            sizes[device.node] += CPU_DEVICE_GIB * GIB
+    return sizes
+
+
 def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> DeviceRequest:
     sizes, replicas, priority, preempts, cores = drawn
     types = {t: seconds for t, (_, seconds) in TYPES.items()} | {f"cpu-{cores}": 0.3}
@@ -47,6 +57,7 @@ def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> Device
     )
     constraints = NodeConstraints(cores_per_device=cores)
     host = {"gpu_millis": GPU_MILLIS, "gpu_exclusive_millis": GPU_EXCLUSIVE_MILLIS}
+    host["compute_memory"] = lambda placed: compute_pod_memory(placed.devices)
     problem = Problem((Device("any", "any", DeviceKind.GPU, "any", GIB),), members)
     order = {"priority": priority, "created": f"{index:04}", "preempts": preempts}
     return build_request(
@@ -106,7 +117,7 @@ def assert_sound(requests: list[DeviceRequest], inventory: Inventory, found: All
         here = [d for d in given_out if d.node == node.name]
         assert {d for d in here if d.kind is DeviceKind.GPU} <= set(node.devices)
         assert sum(map(count_cores, here)) * 1000 + host_millis(found, node.name) <= node.cpu_free_millis
-        assert sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) <= node.memory_free_bytes
+        assert compute_pod_memory(here)[node.name] <= node.memory_free_bytes
     assert not set(found.left.free_gpus()) & set(given_out)
     for request in requests:
         grant = found.grants[request.key]
