@@ -377,7 +377,9 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
     with manifest.open("w") as file:
         done = subprocess.run(command, stdout=file, stderr=subprocess.PIPE, text=True, cwd=tmp_path, env=os.environ)
     assert done.returncode == 0, done.stderr
-    assert done.stderr.startswith("skipped iris/weights.pt (") and "WARNING: this is a guess: output 'y'" in done.stderr
+    messages = [line for line in done.stderr.splitlines() if not line.startswith("inspecting: ")]  # if it is slow
+    assert messages[0].startswith("skipped iris/weights.pt (")
+    assert "WARNING: this is a guess: output 'y'" in done.stderr
     found = load_manifest(manifest.read_text(), folder=str(tmp_path)).ensemble
     assert found.metadata.name == "iris"
     assert [member.name for member in found.spec.members] == ["fold0", "fold2", "fold10"]
