@@ -68,7 +68,7 @@ demo: $(DEMO_READY) ## Train five models, serve them as one ensemble, and compar
 demo-torch: $(TORCH_READY) ## Run the demo with neural networks in three formats; downloads torch (3 GB)
 	$(BIN)/python examples/digits/demo.py --torch $(ARGS)
 
-test: lint ## Check style and layers, then run the fast unit tests and the smoke tests (five minutes)
+test: lint ## Check style and layers, then run the fast unit tests and the smoke tests
 	$(PYTEST) tests/smoke tests/unit --numprocesses 2 --durations 10 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
 
 test-integration: typecheck ## Check types, then run the integration tests and the lengthy unit tests
