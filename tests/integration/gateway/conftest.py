@@ -244,7 +244,7 @@ class ArrayItemPipeline(ArrayPipeline):
         self.max_bytes = 1 << 30
         self.leases: list[ArrayItemLease] = []
 
-    def lease(self, rows: int, shapes: Any, sizes: Sequence[int] = ()) -> Any:
+    def lease(self, rows: int, shapes: Any, sizes: Sequence[int] = (), records: Sequence[bytes] = ()) -> Any:
         if not self.has_capacity:
             raise OverloadedError("the queue is full", 2.5)
         if sum(sizes) > self.max_bytes:
