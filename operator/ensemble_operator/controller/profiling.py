@@ -267,11 +267,14 @@ class ProfilingManager:
         except ValueError:
             profiles = ()
         is_background = wanted is not None and wanted[1].known
+        needs_layers = wanted is not None and wanted[1].needs_layers
         if not profiles:
             record_failure = self._postpone if is_background else self.backoff.record_failure
             record_failure(pod_key, _describe_failure(pod, message), now)
             return []
-        if is_background and not _has_succeeded(pod):  # the rest of the profile is requested again
+        # Without a backoff, a pod that succeeds and adds nothing would be recreated at once, and for ever.
+        adds_part = needs_layers or any(profile.architecture for profile in profiles)
+        if is_background and not (_has_succeeded(pod) and adds_part):  # the rest of the profile is requested again
             self._postpone(pod_key, "the pod ended before the profile was complete", now)
         else:
             self.backoff.reset(pod_key)

@@ -144,6 +144,7 @@ class Nodes:
         self.containers: dict[str, Container] = {}
         """By pod UID."""
         self.is_registry_down = False
+        self.reports_fusion_costs = True
 
     def list_free_gpus(self, machine: Machine) -> list[int]:
         used = {gpu for container in self._list_containers(machine) for gpu in container.gpus}
@@ -344,6 +345,8 @@ class Nodes:
                 "seconds": BATCH_SIZE / (gpu.rate if gpu else container.machine.core_rate),
                 "memoryBytes": model.memory_mib * 2**20,
             }
+            if request.get("folds") and self.reports_fusion_costs:
+                record["architecture"] = model.digest[:16]  # the runtime reports this if no copies can be fused
             ended = {"exitCode": 0, "message": pack([record])}
         phase = "Failed" if ended["exitCode"] else "Succeeded"
         exited = {"name": "runtime", "state": {"terminated": ended}}

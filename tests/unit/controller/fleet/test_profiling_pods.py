@@ -37,6 +37,18 @@ def test_busy_type_is_profiled_after_the_ensemble_has_started(fleet):
     assert list_profiled_types(fleet) == [A100.name, T4.name] and fleet.list_endpoints("new") == [pod]
 
 
+@pytest.mark.parametrize(("reports_fusion_costs", "most_pods"), [(True, 3), (False, 3 + 3 * 6)])
+def test_fusion_costs_are_not_requested_in_a_tight_loop(fleet, reports_fusion_costs, most_pods):
+    fleet.nodes.reports_fusion_costs = reports_fusion_costs
+    fleet.add_node("node", A100, 4)
+    fleet.add_ensemble("new", *(Model(name, 100) for name in "abc"), profiled=(), devices={"kinds": ["GPU"], "max": 1})
+
+    fleet.run(600, 5)
+
+    assert fleet.list_endpoints("new")
+    assert sum(map(is_profiler, fleet.api.created_pods)) <= most_pods
+
+
 def test_ensemble_does_not_start_on_cpu_while_its_gpu_is_being_profiled(fleet):
     fleet.add_node("node", A100)
     fleet.add_profile("new", SMALL, "cpu-1", 50)
