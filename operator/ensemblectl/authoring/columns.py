@@ -43,6 +43,8 @@ class TypedColumn:
     """Empty if any value of the type is valid."""
     is_from_sample: bool = False
     """Whether the examples are the user's data, and not categories that a model records."""
+    is_typical: bool = False
+    """Whether the examples are rounded quartiles, which clients may see."""
     is_guess: bool = False
     literal_values: tuple[str, ...] = ()
     """See `list_literal_values`."""
@@ -101,6 +103,8 @@ def declare_columns(columns: Sequence[TypedColumn]) -> dict[str, Any]:
         fields["literalValues"] = literal_values
     if any(map(_needs_private_examples, columns)):
         fields["publicExamples"] = False
+    elif any(column.is_typical for column in columns):
+        fields["publicExamples"] = True
     return fields
 
 

@@ -68,6 +68,7 @@ class SampleColumn(Schema):
     distinct: frozenset[str] = Field(
         frozenset(), exclude=True, description="The strings or the categories of all rows."
     )
+    typical: tuple[str, ...] = Field((), exclude=True, description="The rounded median and quartiles of numbers.")
     keeps_null_words: bool = Field(False, exclude=True, description="Whether the format can tell None from null.")
     stray_cell: str = Field("", exclude=True, description="For numbers with some text, a message that names it.")
 

@@ -78,6 +78,22 @@ def test_boosters_take_infinity_from_every_file_format() -> None:
         np.testing.assert_allclose(served.predict_members(file), expected, rtol=1e-5, err_msg=file.name)
 
 
+def test_examples_are_plausible_numbers_that_are_no_row_of_the_sample() -> None:
+    table = RATIOS.assign(ratio=RANDOM.uniform(1000, 2000, len(RATIOS)))
+    table.to_csv("sample.csv", index=False)
+    model = lightgbm.LGBMRegressor(n_estimators=5, n_jobs=1, verbose=-1).fit(table, TARGET)
+
+    served = init_table(save(model, Path()), "--data", "sample.csv")
+
+    (numbers,) = served.spec.inputs
+    assert numbers.public_examples
+    record = dict(zip(numbers.columns, map(float, numbers.examples), strict=False))
+    assert record["age"] == pytest.approx(table.age.median(), rel=0.1)
+    assert record["ratio"] == pytest.approx(table.ratio.median(), rel=0.1)
+    assert record["ratio"] not in set(table.ratio)
+    assert record["is_owner"] in (0, 1)
+
+
 @pytest.mark.parametrize(("column", "is_allowed"), [("age", True), ("ratio", False)])
 def test_infinity_needs_every_member_that_reads_its_column(column: str, is_allowed: bool) -> None:
     joblib.dump(LinearRegression().fit(RATIOS[[column]].clip(-9, 99), TARGET), "linear.joblib")

@@ -14,11 +14,12 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.column_values import ColumnValueError, convert_column, convert_untyped_texts
 from ensemble_runtime.tables.columns import is_text_column
 from ensemblectl.authoring.column_types import find_type_of_dtype
+from ensemblectl.authoring.typical_values import list_typical_numbers
 
 _ROWS = 32
 """The rows on which the models are tried."""
 _MAX_CHECKED_ROWS = 10_000
-"""The rows whose strings are checked for numbers."""
+"""The rows whose strings are checked for numbers, and whose numbers give the examples."""
 _MAX_CATEGORIES = 4096
 """A numeric column with more distinct values is not taken for a `category`."""
 
@@ -45,7 +46,7 @@ def describe_column(
 
 
 def _summarize_rows(column: SampleColumn, values: NDArray[Any]) -> SampleColumn:
-    """Add the facts that need all rows: the distinct values, and the largest one."""
+    """Add the facts that need all rows: the distinct values, the typical ones, and the largest one."""
     if column.is_numeric:
         numbers = {value for value in values.tolist() if value is not None and value == value}
         may_be_category = column.is_category or len(numbers) <= _MAX_CATEGORIES
@@ -53,6 +54,9 @@ def _summarize_rows(column: SampleColumn, values: NDArray[Any]) -> SampleColumn:
         distinct = frozenset(map(str, numbers) if has_categories else ())
         has_infinity = not numbers.isdisjoint((np.inf, -np.inf))
         column = column.model_copy(update={"distinct": distinct, "is_empty": not numbers, "has_infinity": has_infinity})
+        if numbers:
+            typical = list_typical_numbers(values[:_MAX_CHECKED_ROWS].tolist())
+            column = column.model_copy(update={"typical": tuple(typical)})
     if column.type is ColumnType.INTEGER:
         largest = max((abs(value) for value in values.tolist() if isinstance(value, int)), default=0)
         return column.model_copy(update={"largest": largest})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ensemble_runtime.config import ColumnType, Datatype
@@ -12,6 +12,7 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.tables.columns import find_columns, match_columns
 from ensemblectl.authoring.columns import CATEGORY_BYTES, TypedColumn, choose_max_bytes, declare_columns, list_examples
+from ensemblectl.authoring.typical_values import MAX_SHOWN_COLUMNS
 from ensemblectl.init.decisions import Decisions
 from ensemblectl.init.evidence import Hints, InspectedModel, Names, most_common
 from ensemblectl.init.inputs.column_names import ColumnNames, list_features
@@ -19,6 +20,8 @@ from ensemblectl.init.inputs.column_types import ColumnUse, decide_column, may_h
 from ensemblectl.init.inputs.null_words import choose_literal_values
 from ensemblectl.init.tensors import EnsembleTensor, InferredInputs, merge_tensors, with_fields
 from ensemblectl.messages import format_names
+
+_NUMBER_USES = (FeatureUse.NUMBER, FeatureUse.UNUSED)
 
 
 def build_table_inputs(
@@ -32,7 +35,8 @@ def build_table_inputs(
     columns = []
     limited = []
     categories: dict[str, dict[str, Names]] = defaultdict(dict)
-    for name, uses in _collect_uses(models, names.per_model).items():
+    uses_by_name = _collect_uses(models, names.per_model)
+    for name, uses in uses_by_name.items():
         data = hints.table.get(name)
         uses = name_categories(name, uses, data, decisions)
         column = decide_column(name, uses, data, decisions)
@@ -42,6 +46,10 @@ def build_table_inputs(
         for use in uses:
             if use.listed_categories:
                 categories[use.model.file][name] = use.listed_categories
+    # The examples of a Python class may be real rows, which must not become public with the quartiles.
+    has_python_class = any(model.signature.class_name is not None for model in models)
+    if len(columns) <= MAX_SHOWN_COLUMNS and not has_python_class:
+        columns = _add_typical_numbers(columns, uses_by_name, hints)
     tensors = _add_positions(_build_tensors(models, columns), columns, names.per_model)
     _report_columns(tensors, columns, names.evidence, decisions)
     _report_limited_strings(limited, decisions)
@@ -67,6 +75,21 @@ def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) 
         for name, column in zip(names, list_features(model), strict=True):
             uses.setdefault(name, []).append(ColumnUse(model, column))
     return uses
+
+
+def _add_typical_numbers(
+    columns: Sequence[TypedColumn], uses_by_name: Mapping[str, Sequence[ColumnUse]], hints: Hints
+) -> list[TypedColumn]:
+    """Give plausible examples to the columns of `--data` in which every model accepts any number."""
+    completed = []
+    for column in columns:
+        data = hints.table.get(column.name)
+        takes_any_number = all(use.column.use in _NUMBER_USES for use in uses_by_name[column.name])
+        is_plain = takes_any_number and not column.is_text and not column.examples
+        if is_plain and data is not None and data.typical:
+            column = replace(column, examples=data.typical, is_typical=True)
+        completed.append(column)
+    return completed
 
 
 def _matches_by_name(model: InspectedModel, names: Names) -> bool:
@@ -154,6 +177,8 @@ def _report_columns(
             )
     if any(column.is_from_sample for column in columns):
         decisions.add("the manifest's `examples` hold values from --data; protect it accordingly")
+    if any(column.is_typical for column in columns):
+        decisions.add_detail("clients see the rounded quartiles of --data as examples; override: `publicExamples`")
     guessed = [f"{column.name} ({column.type})" for column in columns if column.is_guess]
     if guessed:
         decisions.add(

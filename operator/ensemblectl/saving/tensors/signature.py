@@ -11,7 +11,7 @@ from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
 from ensemble_runtime.transforms.base import Tensors, take_row
-from ensemblectl.saving.reading.records.typical_values import add_typical_numbers
+from ensemblectl.authoring.typical_values import add_typical_numbers
 from ensemblectl.saving.reading.sample import add_category_examples, declare_record
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.arguments import (

@@ -1,4 +1,4 @@
-"""Makes the examples that clients see for numeric columns: the median and the quartiles of `data`. Pure.
+"""Makes the examples that clients see for numeric columns: the median and the quartiles of a sample. Pure.
 
 A value that few records share is rounded, because it may identify a person.
 """
@@ -16,13 +16,13 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 
 _QUANTILES = (0.5, 0.25, 0.75)
 _MIN_SHARED_COUNT = 3
-_MAX_COLUMNS = 256
+MAX_SHOWN_COLUMNS = 256
 """Neither the web UI nor `ensemblectl up` shows the columns of a wider input."""
 
 
 def add_typical_numbers(spec: ItemSpec, records: Sequence[Mapping[Any, Any]]) -> ItemSpec:
     """Give a table of numbers a public example row for each quantile. Any other input stays unchanged."""
-    if spec.text or not spec.columns or len(spec.columns) > _MAX_COLUMNS:
+    if spec.text or not spec.columns or len(spec.columns) > MAX_SHOWN_COLUMNS:
         return spec
     keys = {str(key): key for key in records[0]}
     columns = []

@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from ensemblectl.saving.reading.records.typical_values import list_typical_numbers
+from ensemblectl.authoring.typical_values import list_typical_numbers
 
 
 @pytest.mark.parametrize(
