@@ -10,14 +10,18 @@ from collections.abc import Callable
 from typing import Any, Self
 
 import torch
-from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack, has_torch_function
+from torch.overrides import TorchFunctionMode, has_torch_function
 from torch.utils._pytree import tree_map_only
 
 _FORWARD_IN_PARALLEL = torch.nn.DataParallel.forward
 _SELECT_GPU = torch.cuda.device.__init__
 _SYNCHRONIZE = torch.cuda.synchronize
-_CALL_SCRIPT = vars(torch.ScriptMethod)["__call__"]
+_SCRIPT_METHOD: Any = getattr(torch, "ScriptMethod", None)
+"""It is None in a torch without TorchScript."""
+_CALL_SCRIPT: Any = None if _SCRIPT_METHOD is None else vars(_SCRIPT_METHOD)["__call__"]
 _NO_GPU = -1
+_list_modes: Callable[[], list[Any]] = getattr(torch.overrides, "_get_current_function_mode_stack", list)
+"""The function is private. Without it, no replacement finds a mode, so each behaves as its original."""
 
 
 class PatchingMode(TorchFunctionMode):  # type: ignore[misc]
@@ -42,13 +46,13 @@ class PatchingMode(TorchFunctionMode):  # type: ignore[misc]
 
 
 def _find_mode() -> PatchingMode | None:
-    modes = reversed(_get_current_function_mode_stack())
+    modes = reversed(_list_modes())
     return next((mode for mode in modes if isinstance(mode, PatchingMode)), None)
 
 
 def _has_other_override(values: Any) -> bool:
     """Attention layers leave their fused kernels under every mode, and then return other values for padding."""
-    has_other_mode = any(not isinstance(mode, PatchingMode) for mode in _get_current_function_mode_stack())
+    has_other_mode = any(not isinstance(mode, PatchingMode) for mode in _list_modes())
     has_subclass = any(type(value) not in (torch.Tensor, torch.nn.Parameter, type(None)) for value in values)
     return (has_other_mode or has_subclass) and has_torch_function(values)
 
@@ -110,12 +114,12 @@ def _set_attributes(functions: dict[tuple[Any, str], Callable[..., Any]]) -> Non
         setattr(owner, name, function)
 
 
-_PATCHES = _Patches(
-    {
-        (torch.overrides, "has_torch_function"): _has_other_override,
-        (torch.nn.DataParallel, "forward"): _forward_on_one_device,
-        (torch.cuda.device, "__init__"): _select_gpu,
-        (torch.cuda, "synchronize"): _synchronize,
-        (torch.ScriptMethod, "__call__"): _call_script,
-    }
-)
+_REPLACEMENTS: dict[tuple[Any, str], Callable[..., Any]] = {
+    (torch.overrides, "has_torch_function"): _has_other_override,
+    (torch.nn.DataParallel, "forward"): _forward_on_one_device,
+    (torch.cuda.device, "__init__"): _select_gpu,
+    (torch.cuda, "synchronize"): _synchronize,
+}
+if _SCRIPT_METHOD is not None:
+    _REPLACEMENTS[_SCRIPT_METHOD, "__call__"] = _call_script
+_PATCHES = _Patches(_REPLACEMENTS)

@@ -1,6 +1,7 @@
 """A private attribute that a library lacks costs a feature, and does not crash `save`."""
 
 import pickle
+import runpy
 
 import pandas
 import pytest
@@ -20,3 +21,20 @@ def test_estimator_is_pickled_without_the_settings(monkeypatch):
         pickled = pickle_estimator(scaler)
 
     assert pickle.loads(pickled.content).mean_ == [2]
+
+
+def test_torch_code_runs_without_the_stack_of_modes_and_torchscript(monkeypatch):
+    import torch
+
+    layer = torch.nn.Linear(2, 1)
+    expected = layer(torch.ones(1, 2))
+    monkeypatch.delattr(torch.overrides, "_get_current_function_mode_stack")
+    monkeypatch.delattr(torch, "ScriptMethod")
+    patches = runpy.run_module("ensemble_runtime.devices.torch_patches")
+
+    class Mode(patches["PatchingMode"]):
+        def __torch_function__(self, operator, types, args=(), kwargs=None):
+            return operator(*args, **(kwargs or {}))
+
+    with Mode("cpu"):
+        assert torch.nn.DataParallel(layer)(torch.ones(1, 2)) == expected
