@@ -125,8 +125,10 @@ class QuickStart:
     def compute(self, held_out: HeldOut) -> Answers:
         """Compute the outputs after the tutorial's last step, with only ONNX Runtime and numpy."""
         answers = {}
+        options = onnxruntime.SessionOptions()
+        options.log_severity_level = 3  # it warns about the unused initializers that skl2onnx writes
         for member in MEMBERS:
-            session = onnxruntime.InferenceSession(self._models / f"{member}.onnx")
+            session = onnxruntime.InferenceSession(self._models / f"{member}.onnx", options)
             (answers[member],) = session.run(None, {session.get_inputs()[0].name: held_out.pixels})
         median = np.median(list(answers.values()), axis=0)
         return {ENSEMBLE: median / median.sum(axis=1, keepdims=True), **answers}
