@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.stacking import is_stacked
-from ensemble_runtime.config.transforms.spec import collects_requests
+from ensemble_runtime.config.transforms.spec import collects_requests, runs_records
 from ensemble_runtime.dispatch.collector import MAX_WAIT_SECONDS, REFILL_SECONDS, CollectionLimits
 from ensemble_runtime.engines.call_cost import CallCost
 from ensemble_runtime.shm.arena import Arena
@@ -44,22 +44,28 @@ def derive_limits(costs: Sequence[CallCost], batch_size: int, devices: int, gate
     )
 
 
-def _has_plain_requests(config: RuntimeConfig) -> bool:
+def has_plain_requests(config: RuntimeConfig) -> bool:
     """Return whether every request goes to all members at once, on local CPUs, and waits for all of them."""
     if config.remotes or config.shard or config.serving.quorum or config.combination.cascade:
         return False
     return not is_stacked(config.inputs) and all(device.kind is DeviceKind.CPU for device in config.devices)
 
 
+def can_group_records(config: RuntimeConfig) -> bool:
+    """Return whether an ensemble's records may be small. A small file may hold a large photo."""
+    return runs_records(config) and not any(spec.media_types for spec in config.request_signature.inputs)
+
+
 class MemberLimits:
     """The current limits of a runtime. They change when autotuning or an update replaces a model."""
 
     def __init__(self, arena: Arena) -> None:
-        self.apply_before_transforms = collects_requests(arena.config.transforms or ())
+        config = arena.config
+        self.apply_before_transforms = collects_requests(config.transforms or ()) or can_group_records(config)
         """Whether the transform stage collects the requests, so that their rows must not wait a second time."""
         self._arena = arena
         self._limits: CollectionLimits | None = None
-        self._expires = -math.inf if _has_plain_requests(arena.config) else math.inf
+        self._expires = -math.inf if has_plain_requests(config) else math.inf
 
     def read(self, now: float) -> CollectionLimits | None:
         """Return the limits, or None if the members' calls are cheap."""

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 
 MAX_WAIT_SECONDS = 0.1
 REFILL_SECONDS = 0.005
+TIMER_RESOLUTION_SECONDS = 0.001
+"""The event loop cannot wait for less."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from ensemble_runtime.dispatch.collector import CollectionLimits, RequestCollector
+from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS, CollectionLimits, RequestCollector
 from ensemble_runtime.dispatch.leases import RowLease
-
-_TIMER_RESOLUTION_SECONDS = 0.001
 
 
 class HeldRequests:
@@ -52,7 +50,7 @@ class HeldRequests:
             rows = sum(lease.rows for lease in leases)
             start_time = self.collector.find_start_time(len(leases), rows, self._arrivals[leases[0]])
             seconds = start_time - self._loop.time()
-            if seconds >= _TIMER_RESOLUTION_SECONDS:
+            if seconds >= TIMER_RESOLUTION_SECONDS:
                 self._schedule(seconds)
                 return
             self._start(leases[: self.collector.count_starting(len(leases), rows)])

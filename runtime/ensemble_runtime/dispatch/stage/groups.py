@@ -4,17 +4,20 @@ A task costs several messages, thread hand-offs and a lease, which is more than 
 A group pays that once. It is a job with one task, whose records keep their own requests, timeouts and errors. If the
 group itself fails, each record starts again alone.
 
-A record never waits for others to arrive. It waits only for a worker, so groups grow with the workers' load.
+A record waits for a worker, so groups grow with the workers' load. If the members share the CPUs with the workers, a
+`RequestCollector` also limits the small groups in flight. A client that is alone never waits.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.transforms.spec import runs_records
+from ensemble_runtime.dispatch.collection_limits import has_plain_requests
+from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS, CollectionLimits, RequestCollector
 from ensemble_runtime.dispatch.port import Outcome
 from ensemble_runtime.dispatch.stage.merging import can_share_rows, get_merge_key
 from ensemble_runtime.dispatch.stage.tasks import Job, Task, TaskState
@@ -33,15 +36,13 @@ _BUSY_FACTOR = 2
 """A worker gets its next group after this multiple of the last one's CPU time, even if the members are slower."""
 
 
-def can_group_records(config: RuntimeConfig) -> bool:
-    """Return whether an ensemble's records may be small. A small file may hold a large photo."""
-    return runs_records(config) and not any(spec.media_types for spec in config.request_signature.inputs)
-
-
 class RecordGrouper:
     """Chooses the records of the next groups, and their workers."""
 
-    def __init__(self, queue: TaskQueue, table: TransformTable) -> None:
+    def __init__(self, config: RuntimeConfig, queue: TaskQueue, table: TransformTable) -> None:
+        self.next_start = math.inf
+        """After `assign`: the time at which the records that wait for others start, unless something changes."""
+        self._collector = _create_collector(config)
         self._queue = queue
         self._table = table
         self._record_seconds = _INITIAL_RECORD_SECONDS
@@ -57,14 +58,44 @@ class RecordGrouper:
 
     def assign(self, workers: Sequence[WorkerConnection], now: float) -> Iterator[tuple[list[Task], WorkerConnection]]:
         """Remove and yield records with their worker. A long queue is divided among the available workers."""
+        self.next_start = math.inf
         available = [worker for worker in workers if _is_available(worker, now)]
         while available and self.has_small_record():
-            queued = sum(len(job.unstarted) for job in self._queue.list_jobs())
-            limit = min(math.ceil(queued / len(available)), _MAX_RECORDS, _MAX_GROUP_SECONDS // self._record_seconds)
-            records = self._take_records(int(limit))
+            size = self._choose_size(len(available), now)
+            if not size:
+                return
+            records = self._take_records(min(size, self._max_records))
+            if self._collector is not None:
+                self._collector.record_start({record.job for record in records}, len(records))
             worker = available.pop(0)
             worker.busy_until = now + _BUSY_FACTOR * len(records) * self._record_seconds
             yield records, worker
+
+    def record_end(self, job: Job, other_requests: int, now: float) -> None:
+        """See `RequestCollector.record_end`."""
+        if self._collector is not None:
+            self._collector.record_end(job, other_requests, now)
+
+    @property
+    def _max_records(self) -> int:
+        return min(_MAX_RECORDS, int(_MAX_GROUP_SECONDS // self._record_seconds))
+
+    def _choose_size(self, available_workers: int, now: float) -> int:
+        """Return the records of the next group, or 0 if they wait until `next_start`."""
+        jobs = self._queue.list_jobs()
+        records = _count_unstarted(jobs)
+        collector = self._collector
+        if collector is None or any(job.options.priority for job in jobs):
+            return math.ceil(records / available_workers)
+
+        collector.limits = replace(collector.limits, large_batch_rows=self._max_records)
+        start = collector.find_start_time(len(jobs), records, min(job.arrival for job in jobs))
+        if start - now >= TIMER_RESOLUTION_SECONDS:
+            self.next_start = start
+            return 0
+        starting = jobs[: collector.count_starting(len(jobs), records)]
+        # Only requests with several records are divided among the workers.
+        return max(len(starting), math.ceil(_count_unstarted(starting) / available_workers))
 
     def _take_records(self, limit: int) -> list[Task]:
         """Take records up to the first that cannot join them, which must not be overtaken."""
@@ -85,6 +116,18 @@ class RecordGrouper:
         self._record_seconds = (self._record_seconds + max(1, nanoseconds) / 1e9 / records) / 2
         self._counted_records += records
         self._counted_nanoseconds += nanoseconds
+
+
+def _create_collector(config: RuntimeConfig) -> RequestCollector | None:
+    if not has_plain_requests(config):
+        return None
+    # With fewer groups, a worker or a device would be idle while records wait.
+    groups = max(config.transform_worker_count, len(config.devices))
+    return RequestCollector(CollectionLimits(_MAX_RECORDS, batches=math.ceil(groups / config.serving.gateway_count)))
+
+
+def _count_unstarted(jobs: Sequence[Job]) -> int:
+    return sum(len(job.unstarted) for job in jobs)
 
 
 def _is_available(worker: WorkerConnection, now: float) -> bool:

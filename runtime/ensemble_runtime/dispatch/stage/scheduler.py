@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -21,6 +22,8 @@ from ensemble_runtime.config.transforms.spec import (
     is_batched,
     keeps_outputs,
 )
+from ensemble_runtime.dispatch.collection_limits import can_group_records
+from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
@@ -36,7 +39,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     read_result,
     record_unknown_categories,
 )
-from ensemble_runtime.dispatch.stage.groups import RecordGrouper, can_group_records, create_group, leave_group
+from ensemble_runtime.dispatch.stage.groups import RecordGrouper, create_group, leave_group
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
@@ -67,7 +70,6 @@ _CAPACITY_POLL_SECONDS = 0.005
 """The rows of cancelled requests become free without a callback."""
 _EXIT_POLL_SECONDS = 0.5
 _REAP_POLL_SECONDS = 0.02
-_TIMER_RESOLUTION_SECONDS = 0.001
 _MEMBER_TIMEOUT_GRACE = 0.15
 """The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
 _VERDICTS: dict[type[EnsembleError], Verdict] = {
@@ -100,7 +102,7 @@ class StageScheduler:
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
         self._batcher = JobBatcher(arena, max_rows) if self._is_batched else None
-        self._grouper = RecordGrouper(self._queue, self._table) if can_group_records(config) else None
+        self._grouper = RecordGrouper(config, self._queue, self._table) if can_group_records(config) else None
         functions = find_functions_options(config)
         self._has_predict = functions is not None and functions.predict
         self._collection_timer: asyncio.TimerHandle | None = None
@@ -176,6 +178,8 @@ class StageScheduler:
         self._queue.remove(job)
         if self._batcher is not None:
             self._batcher.record_end(job, len(self.jobs), self._loop.time())
+        if self._grouper is not None:
+            self._grouper.record_end(job, len(self.jobs), self._loop.time())
         if job.timer is not None:
             job.timer.cancel()
         for task in job.tasks:
@@ -216,7 +220,7 @@ class StageScheduler:
                 copy_share(merged, first, job.lease)
                 self._end_job(job, outcome)
                 continue
-            if outcome.verdict is Verdict.TIMED_OUT and job.is_due(now + _TIMER_RESOLUTION_SECONDS):
+            if outcome.verdict is Verdict.TIMED_OUT and job.is_due(now + TIMER_RESOLUTION_SECONDS):
                 self._end_job(job, outcome)
             else:
                 job.runs_alone = True
@@ -248,9 +252,10 @@ class StageScheduler:
             if assignment is None:
                 return
             self._start_task(*assignment)
-        delays = [worker.busy_until - now for worker in workers if worker.busy_until > now]
-        if delays:
-            delay = min(delays) + _TIMER_RESOLUTION_SECONDS
+        times = [worker.busy_until for worker in workers if worker.busy_until > now]
+        next_start = min([grouper.next_start, *times])
+        if next_start < math.inf:
+            delay = next_start - now + TIMER_RESOLUTION_SECONDS
             self._collection_timer = self._loop.call_later(delay, self._request_step)
 
     def _end_records(self, group: Job, answered: Answered) -> None:
@@ -269,7 +274,7 @@ class StageScheduler:
     def _dissolve_group(self, records: dict[int, Task], outcome: Outcome) -> None:
         for record in records.values():
             record.group = None
-        soon = self._loop.time() + _TIMER_RESOLUTION_SECONDS
+        soon = self._loop.time() + TIMER_RESOLUTION_SECONDS
         for record in records.values():
             if record.state is TaskState.ENDED:  # its request has just timed out
                 continue
@@ -304,9 +309,8 @@ class StageScheduler:
             worker.send(Estimate(task.number, task.inputs, job.wanted))
         else:
             task.row_signals.clear()  # a retry predicts every row again
-            start = describe_start(
-                task, self._window.chunk_rows, keeps_outputs=self._keeps_outputs, compares_rows=self._compares_rows
-            )
+            max_rows = self._window.get_lease_rows(task)
+            start = describe_start(task, max_rows, keeps_outputs=self._keeps_outputs, compares_rows=self._compares_rows)
             worker.send(start)
 
     def _finish_task(self, task: Task, result: TaskResult) -> None:
@@ -314,8 +318,9 @@ class StageScheduler:
         task.state = TaskState.ENDED
         self._set_progress(task, 1.0)
         job.lease.results[task.first_item] = result
-        job.result_bytes += result.size
-        if len(job.tasks) > 1 and job.result_bytes > self._max_result_bytes:
+        if len(job.tasks) > 1:  # a single result has no limit
+            job.result_bytes += result.size
+        if job.result_bytes > self._max_result_bytes:
             message = f"the results exceed {self._max_result_bytes >> 20} MiB; send fewer items in one request"
             self._end_job(job, Outcome(Verdict.ITEM_TOO_LARGE, {}, message=message))
         elif len(job.lease.results) == len(job.tasks):
@@ -430,7 +435,7 @@ class StageScheduler:
             if not queued:
                 return
             start_time, batch = batcher.plan_batch(queued, len(idle_workers), now)
-            if start_time - now >= _TIMER_RESOLUTION_SECONDS:
+            if start_time - now >= TIMER_RESOLUTION_SECONDS:
                 self._collection_timer = self._loop.call_later(start_time - now, self._request_step)
                 return
             batcher.record_start(batch)

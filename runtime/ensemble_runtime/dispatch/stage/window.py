@@ -30,7 +30,9 @@ class RowWindow:
             batch_rows[cell.member] += cell.batch_size
         self.size = count_window_rows(max(batch_rows.values()), max_rows)
         row_bytes = sum(spec.row_bytes for spec in config.inputs)
-        self.chunk_rows = max(1, min(self.size // _CHUNKS_PER_WINDOW, _MAX_CHUNK_BYTES // row_bytes))
+        self.group_rows = max(1, min(self.size, _MAX_CHUNK_BYTES // row_bytes))
+        """The most rows of a group of records in one lease. Smaller leases would break the group up."""
+        self.chunk_rows = max(1, min(self.size // _CHUNKS_PER_WINDOW, self.group_rows))
         """The most rows of an item in one lease."""
         self._cells_per_member = max(Counter(cell.member for cell in config.cells).values())
         self._rows = 0
@@ -44,10 +46,14 @@ class RowWindow:
         if not task.is_bulk:
             self._last_seen[task.expected_rows] = now
 
+    def get_lease_rows(self, task: Task) -> int:
+        """Return the most rows of a task in one lease."""
+        return self.group_rows if task.is_group else self.chunk_rows
+
     def count_allowed_rows(self, task: Task, now: float) -> int:
         """Return how many more rows an item may lease now. An item without rows in flight always gets some."""
         own_rows = task.rows_in_flight
-        allowed = self.size - self._rows if own_rows else self.chunk_rows
+        allowed = self.size - self._rows if own_rows else self.get_lease_rows(task)
         if not task.is_bulk:
             return max(0, allowed)
         last_small_item = max(self._last_seen[: task.expected_rows // _SMALL_RATIO + 1])
