@@ -9,8 +9,8 @@ import numpy as np
 
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Value
-from ensemble_runtime.functions.structures import flatten_arguments, serialize
+from ensemble_runtime.functions.layout import EnsembleLayout, Form, FunctionLayout, MemberLayout, Value
+from ensemble_runtime.functions.structures import find_form, flatten_arguments, serialize
 from ensemble_runtime.functions.values import decode_value, encode_leaves
 from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError, add_batch_axis, take_row
 from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors, has_shape
@@ -39,7 +39,24 @@ class RowCodec:
             if _is_plain_array(function.arguments) and not layout.packs_rows:
                 spec = self._specs[function.arguments.tensors[0]]
                 self._row_types[function.name] = (spec.shape, np.dtype(spec.numpy))
+        self._matrices = {}
+        """By function: the leaf of a result that is one table, whose encoding checks all that its input needs."""
+        for function in layout.functions:
+            if self._is_numeric_table(function.arguments):
+                self._matrices[function.name] = function.arguments.leaves[0]
         self._outputs = {member.member: member.output.allow_classes(classes) for member in layout.members}
+        self._plain_outputs = {}
+        """By member: the tensor and the dtype of an output that is one array of numbers."""
+        for member in layout.members:
+            if _is_numeric_array(member.output) and not member.wraps_output:
+                (leaf,) = member.output.leaves
+                self._plain_outputs[member.member] = (format_member_output(leaf.tensor, member.member), leaf.dtype)
+
+    def _is_numeric_table(self, layout: Value) -> bool:
+        if layout.structure.kind != "leaf" or self._packs_rows:
+            return False
+        (leaf,) = layout.leaves
+        return leaf.form is Form.FRAME and leaf.matrix is not None and self._specs[leaf.tensor].datatype == "FP64"
 
     def encode_arguments(self, function: FunctionLayout, arguments: Any) -> Tensors:
         """Return the rows for some arguments. They are a copy, because the code may reuse or modify its arrays."""
@@ -47,6 +64,8 @@ class RowCodec:
         if is_batch and self._row_types.get(function.name) == (arguments.shape[1:], arguments.dtype):
             return {function.arguments.leaves[0].tensor: arguments.copy()}
         try:
+            if function.name in self._matrices and find_form(arguments) is self._matrices[function.name].form:
+                return encode_leaves(function.arguments, [arguments])
             tensors = _encode_arguments(function, arguments)
         except TypeError as error:
             raise UnfitRowsError(TransformError(f"function '{function.name}': {error}")) from error
@@ -78,6 +97,9 @@ class RowCodec:
 
     def decode_output(self, member: MemberLayout, outputs: Tensors, count: int | None = None) -> Any:
         """Return a copy of a member's output for the first `count` rows, or for all."""
+        if member.member in self._plain_outputs:
+            name, dtype = self._plain_outputs[member.member]
+            return outputs[name][:count].astype(dtype)
         layout = self._outputs[member.member]
         tensors = {name: outputs[format_member_output(name, member.member)][:count] for name in layout.tensors}
         return decode_value(layout, take_row(tensors, 0) if member.wraps_output else tensors)
@@ -88,6 +110,13 @@ def _is_plain_array(layout: Value) -> bool:
         return False
     (leaf,) = layout.leaves
     return leaf.matrix is None and not leaf.columns
+
+
+def _is_numeric_array(layout: Value) -> bool:
+    if not _is_plain_array(layout) or layout.structure.restores is not None:
+        return False
+    (leaf,) = layout.leaves
+    return leaf.form is Form.ARRAY and np.dtype(leaf.dtype).kind in "biuf"
 
 
 def _encode_arguments(layout: FunctionLayout, arguments: Any) -> dict[str, Array]:

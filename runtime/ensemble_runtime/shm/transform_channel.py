@@ -19,15 +19,16 @@ With a memory budget, an `Estimate` comes first. It is a task of its own, which 
 
 from __future__ import annotations
 
+import io
 import pickle
 import struct
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.base import Array, Tensors
 
 Shapes = tuple[tuple[int, ...], ...]
 """The shape of each tensor, without the batch axis."""
@@ -174,6 +175,16 @@ def ends_task(reply: Reply) -> bool:
     return not isinstance(reply, Offer | Filled | Merged)
 
 
+def _reduce_array(values: Array) -> Any:
+    """NumPy's own reduction imports two modules for each array, which takes longer than copying a small one."""
+    if values.nbytes > _IN_BAND_BYTES or values.dtype.kind not in "biuf":
+        return values.__reduce_ex__(5)
+    return np.ndarray, (values.shape, values.dtype.str, bytearray(values.tobytes()))
+
+
+_REDUCERS: dict[type, Any] = {np.ndarray: _reduce_array}
+
+
 def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:
     """Return the pieces to write for some messages. They may refer to the memory of large arrays."""
     buffers: list[memoryview] = []
@@ -184,7 +195,11 @@ def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:
             buffers.append(view)
         return len(view) <= _IN_BAND_BYTES
 
-    pickled = pickle.dumps(messages, protocol=5, buffer_callback=is_in_band)
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, protocol=5, buffer_callback=is_in_band)
+    pickler.dispatch_table = _REDUCERS
+    pickler.dump(messages)
+    pickled = file.getbuffer()
     sizes = [_SIZE.pack(len(buffer)) for buffer in buffers]
     return [b"".join((_HEADER.pack(len(pickled), len(buffers)), *sizes, pickled)), *buffers]
 

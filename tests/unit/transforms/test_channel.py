@@ -33,3 +33,14 @@ def test_frames_are_decoded_from_any_fragments() -> None:
         assert [message.task for message in received] == list(range(len(sent)))
         for message, values in zip(received, sent, strict=True):
             np.testing.assert_array_equal(message.result["y"], values, strict=True)
+
+
+@pytest.mark.parametrize("dtype", ["?", "u1", ">i4", "f2", "O"])
+@pytest.mark.parametrize("shape", [(), (0, 3), (2, 3)])
+def test_small_array_arrives_writable(shape: tuple[int, ...], dtype: str) -> None:
+    values = np.ones(shape, dtype)
+
+    (message,) = FrameDecoder().feed(b"".join(encode_frame([Finished(0, {"y": values})])))
+
+    np.testing.assert_array_equal(message.result["y"], values, strict=True)
+    assert message.result["y"].flags.writeable

@@ -6,6 +6,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -63,7 +64,9 @@ class _Decoder:
     def _find_class(self, name: str) -> type:
         if name not in self._classes:
             raise TypeError(f"got a {name[:80]}, unlike for the sample; add such a record to `data`, and save again")
-        _install_pickle_guard()
+        # The guard slows all code of its process down, and whole functions send only this class, which needs none.
+        if self._classes[name] is not SimpleNamespace:
+            _install_pickle_guard()
         return self._classes[name]
 
     def _check_class(self, cls: Any) -> Any:

@@ -26,6 +26,8 @@ from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.json_values import MAX_DEPTH
 from ensemble_runtime.tables.sent_records import pack_record
 
+_SCALAR_TYPES = (float, int, str, bool)
+
 
 class RecordParser(ItemParser):
     """Validates requests for the transform Functions with `sentRecords`."""
@@ -74,7 +76,7 @@ class RecordParser(ItemParser):
         may_be_columns = key == "inputs" or body_format is BodyFormat.MLFLOW
         if isinstance(rows, dict) and may_be_columns:
             rows = _transpose_columns(rows, self._max_rows)
-        elif not self._has_nested_values:  # otherwise, a record could be mistaken for a DataFrame
+        elif not self._has_nested_values and not _begins_with_scalar(rows):  # such a record is no DataFrame
             rows = self._record_layouts.to_records(key, rows)
         if not isinstance(rows, list) or not 1 <= len(rows) <= self._max_rows:
             return None
@@ -130,6 +132,13 @@ class RecordParser(ItemParser):
             for name in spec.columns or ():
                 if any(_measure_value(record.get(name)) > spec.itemsize for record in records):
                     raise ValueError(f"'{name}': expected at most {spec.itemsize} bytes; raise `maxBytes`")
+
+
+def _begins_with_scalar(rows: Any) -> bool:
+    """Return whether the first row is an object whose first value is no container."""
+    if type(rows) is not list or not rows or type(rows[0]) is not dict:
+        return False
+    return type(next(iter(rows[0].values()), None)) in _SCALAR_TYPES
 
 
 def _measure_value(value: Any) -> int:

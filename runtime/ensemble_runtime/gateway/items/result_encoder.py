@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
+import orjson
+
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.port import Lease, Outcome
@@ -17,6 +19,9 @@ from ensemble_runtime.gateway.response import Response
 from ensemble_runtime.transforms.base import Tensors, take_row
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
+from ensemble_runtime.util.wire_elements import measure_elements
+
+_MAX_INLINE_BYTES = 2**12
 
 
 class ResultEncoder(ItemEncoder):
@@ -26,6 +31,7 @@ class ResultEncoder(ItemEncoder):
         super().__init__(config, regions, revision)
         functions = find_functions_options(config)
         self._names_only_output = functions is not None and functions.named_results and len(self._specs) == 1
+        self._has_converted_outputs = bool(self._media_types) or any(self._is_bf16)
 
     def can_return_whole_results(self, request: InferRequest) -> bool:
         """Return whether a request asks for the results as JSON, and for nothing that is derived from tensors."""
@@ -35,7 +41,30 @@ class ResultEncoder(ItemEncoder):
 
     def encode_plain(self, request: InferRequest, lease: Lease) -> Response | None:
         """See `ResponseEncoder.encode_plain`."""
+        items = cast(ItemLease, lease)
+        if request.rows == 1 and items.accepts_whole_results and not request.hint:
+            result = self._dump_record(request, items)
+            if result is not None:
+                return self._build_plain_response(request, b"[%b]" % result)
         return None if self._joins_results(request, lease) else super().encode_plain(request, lease)
+
+    def _dump_record(self, request: InferRequest, lease: ItemLease) -> bytes | None:
+        """Return the JSON of a request's only result, or None if it is large or needs a conversion."""
+        is_columnar = request.v1_key != "predictions"
+        (batch,) = lease.list_result_batches()
+        if is_columnar or WHOLE_RESULT in batch or self._has_converted_outputs:
+            return None
+        values = {}
+        for choice in request.outputs:
+            rows = batch[choice.name]
+            if choice.is_flattened or choice.label or measure_elements(rows) > _MAX_INLINE_BYTES:
+                return None
+            if choice.name in self._json_outputs:
+                values[choice.name] = orjson.Fragment(bytes(rows[0]))
+            else:
+                values[choice.name] = orjson.Fragment(v1.dump_rows(rows)[1:-1])
+        has_names = len(values) > 1 or self._names_only_output
+        return orjson.dumps(values if has_names else values.popitem()[1])
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """See `ResponseEncoder.needs_thread`."""

@@ -170,6 +170,10 @@ class ResponseEncoder:
         values = orjson.dumps(np.ascontiguousarray(rows, self._types[0]), option=orjson.OPT_SERIALIZE_NUMPY)
         if values.find(b"null") >= 0:  # NaN is an error
             return None
+        return self._build_plain_response(request, values)
+
+    def _build_plain_response(self, request: InferRequest, values: bytes) -> Response:
+        assert request.v1_key is not None
         if request.id:
             values += b',"id":%b' % orjson.dumps(request.id)
         return json_response(b'{"%b":%b%b' % (request.v1_key.encode(), values, self._plain_suffix))

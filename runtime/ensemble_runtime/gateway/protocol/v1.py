@@ -161,19 +161,20 @@ def _append_object(parts: list[bytes], arrays: Mapping[str, Rows | Serialized]) 
 def _append_array(parts: list[bytes], array: NDArray[Any]) -> None:
     """Serialize a nested array in chunks, each of which holds the GIL for a millisecond or two."""
     if array.size <= CHUNK_ELEMENTS:
-        parts.append(_dump(array) if array.ndim else _dump(array[None])[1:-1])
+        parts.append(dump_rows(array) if array.ndim else dump_rows(array[None])[1:-1])
         return
     step = CHUNK_ELEMENTS // prod(array.shape[1:])
     for at in range(0, len(array), step or 1):
         parts.append(b"," if at else b"[")
         if step:
-            parts.append(_dump(array[at : at + step])[1:-1])
+            parts.append(dump_rows(array[at : at + step])[1:-1])
         else:
             _append_array(parts, array[at])
     parts.append(b"]")
 
 
-def _dump(array: NDArray[Any]) -> bytes:
+def dump_rows(array: NDArray[Any]) -> bytes:
+    """Serialize a small array that has at least one axis."""
     if array.dtype.kind in "SO":
         return orjson.dumps(array.tolist(), default=bytes.decode)
     return orjson.dumps(np.ascontiguousarray(array), option=orjson.OPT_SERIALIZE_NUMPY)
