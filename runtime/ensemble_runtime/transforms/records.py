@@ -95,6 +95,8 @@ class RecordTransform(Transform[FunctionsOptions]):
     """Whether the code keeps a value of its record in a shared object; see `isolate_steps`."""
     takes_batches: bool = False
     """Whether `run_records` takes more than one item."""
+    is_whole: bool = False
+    """Whether the user's code runs in the only member."""
     reserved_bytes: int = 0
     """The memory of what it may load on demand."""
 

@@ -16,6 +16,7 @@ from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.predict.proxies import connect_proxies
 from ensemble_runtime.functions.predict.router import MemberRouter, OriginalRouter, OriginalUnavailable, Routes
 from ensemble_runtime.functions.predict.threads import RecordThreads, Request
+from ensemble_runtime.functions.predict.whole import call_whole
 from ensemble_runtime.functions.records import Items
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.row_order import check_row_order
@@ -38,6 +39,7 @@ class PredictFunction(SavedRecordFunctions):
         assert self.layout.predict is not None
         self._is_batched = self.layout.predict.is_batched
         self.takes_batches = self._is_batched and not self.layout.predict.runs_alone
+        self.is_whole = getattr(self._last_function, "func", None) is call_whole
         self._routes = Routes(self.layout, self._rows)
         self._threads = RecordThreads()
         self._latest_context = RunContext(frozenset())

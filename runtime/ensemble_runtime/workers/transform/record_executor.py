@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 import numpy as np
 
@@ -30,6 +30,7 @@ from ensemble_runtime.transforms.records import (
 )
 from ensemble_runtime.verification.clock import ClockWatch
 from ensemble_runtime.workers.transform.guard import SAMPLE_INTERVAL, MergeGuard
+from ensemble_runtime.workers.transform.whole_guard import WholeBatchGuard
 
 _MAX_GUARDED_CALLS = 64
 """The outputs of a guarded record stay in memory until its end."""
@@ -59,6 +60,7 @@ class RecordExecutor:
         self._steps_taken = 0
         self._next_sample_seconds = 0.0
         self._merge_guard = MergeGuard(self._preprocess)
+        self._whole_guard = WholeBatchGuard(transform) if transform.is_whole else None
 
     @property
     def can_batch(self) -> bool:
@@ -70,6 +72,8 @@ class RecordExecutor:
         start = partial(self.transform.run_records, items, context)
         if self.transform.keeps_state or self._switch.has_stopped_merging:
             return isolate_steps(start)
+        if self._whole_guard is not None and len(items) > 1:
+            return self._guard_whole_batch(self._whole_guard, items, context)
         return self._guard_steps(start, items) if self._is_sample_due() else start()
 
     def advance(self, steps: Steps, outputs: Tensors | None) -> MemberCall | list[Tensors]:
@@ -137,6 +141,19 @@ class RecordExecutor:
             finished = time.process_time()
             self._next_sample_seconds = finished + SAMPLE_INTERVAL * (finished - started)
 
+    def _guard_whole_batch(self, guard: WholeBatchGuard, items: Sequence[Tensors], context: RunContext) -> Steps:
+        results = yield from self.transform.run_records(items, context)
+        if guard.is_sample_due():
+            output = yield from guard.find_dependent_output(items, results, context)
+            if output is not None:
+                self._stop_merging(output)
+        return results
+
+    def _stop_merging(self, tensor: str) -> NoReturn:
+        """Fail the current batch, whose records then run alone like all later ones."""
+        self._switch.stop_merging(tensor)
+        raise TransformError("the records must run alone")
+
     def _check_results(self, results: list[Tensors], repeat: Callable[[], MemberCall | list[Tensors]]) -> list[Tensors]:
         """Return the results that the code has without an interruption."""
         watch = ClockWatch()
@@ -159,8 +176,7 @@ class RecordExecutor:
             return
         tensor = self._merge_guard.find_dependent_tensor({"items": np.fromiter(items, object)}, rows)
         if tensor is not None:
-            self._switch.stop_merging(tensor)
-            raise TransformError("the records must run alone")
+            self._stop_merging(tensor)
 
     def _preprocess(self, batch: Tensors) -> Tensors:
         items = list(batch["items"])
