@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import tempfile
@@ -225,6 +226,8 @@ def _choose_last_function(combine: Any, postprocess: Any, predict: Any, *, has_r
     if predict is not None:
         if has_rule or combine is not None or postprocess is not None:
             raise SaveError("`predict` is the whole ensemble; remove `combine`, `postprocess`, `rule` and `weights`")
+        if inspect.iscoroutinefunction(predict):
+            raise SaveError("predict: got an async function; pass `lambda record: asyncio.run(predict(record))`")
         return predict
     if combine is None:
         if postprocess is not None and not callable(postprocess):

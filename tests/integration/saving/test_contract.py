@@ -112,14 +112,13 @@ def test_error_names_the_cause(tmp_path, options, cause):
 
 
 def test_object_that_cannot_be_pickled_is_named(tmp_path):
-    lock = threading.Lock()
+    reader = (line for line in ())
 
-    def locked(item):
-        with lock:
-            return to_row(item)
+    def read(item):
+        return next(reader, to_row(item))
 
-    with pytest.raises(EnsembleError, match="`lock` cannot be pickled"):
-        save(tmp_path, locked)
+    with pytest.raises(EnsembleError, match="`reader` cannot be pickled"):
+        save(tmp_path, read)
 
 
 def test_report_is_shown_without_a_logging_configuration(tmp_path, capsys, monkeypatch):
@@ -147,9 +146,9 @@ def test_failed_save_leaves_an_earlier_folder_intact_and_other_files_stay(tmp_pa
     save(tmp_path)
     (tmp_path / "saved" / "notes.txt").write_text("mine")
     earlier = read_files()
-    lock = threading.Lock()
+    reader = (line for line in ())
     with pytest.raises(EnsembleError):  # it fails after the members have been written
-        save(tmp_path, combine=lambda outputs, _: outputs["m"] + lock.locked())
+        save(tmp_path, combine=lambda outputs, _: outputs["m"] + next(reader, 0))
     assert read_files() == earlier
 
     save(tmp_path, model=sum_columns)

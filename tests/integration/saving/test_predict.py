@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import numpy as np
 import pandas as pd
 import pytest
+import requests
 import torch
 from sklearn.linear_model import LogisticRegression
 from sklearn.neighbors import NearestNeighbors
@@ -25,8 +29,10 @@ from support.saving import (
     serve,
     sum_metric,
 )
+from support.testbed.processes import wait_for
 
 ORIGINAL_CALLS = "ensemble_transform_original_calls_total"
+MERGING_STOPPED = "ensemble_transform_merging_stopped"
 
 
 def save(folder, members, predict, data, **options):
@@ -231,6 +237,24 @@ def test_function_without_members_is_served_whole(tmp_path):
 
 
 @pytest.mark.slow
+def test_guard_isolates_the_records_of_a_whole_batched_function(tmp_path):
+    def predict(batch):
+        offset = max(record.get("offset", 0) for record in batch)  # no record of the sample has this key
+        return [{"y": record["x"] + offset} for record in batch]
+
+    report = save(tmp_path, {}, predict, [{"x": 1.0}, {"x": 2.0}], batched=True)
+    records = [{"x": 0.5, "offset": 1000 if row % 8 == 7 else 0} for row in range(64)]
+    with serve(report.manifest) as (url, _):
+
+        def send_records():
+            response = requests.post(f"{url}/v1/models/saved:predict", json={"instances": records}, timeout=300)
+            return response.json()["predictions"]
+
+        wait_for(lambda: send_records() and sum_metric(url, MERGING_STOPPED), "the guard")
+        assert send_records() == [predict([record])[0] for record in records]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["gradients", "weights"])
 def test_function_that_cannot_be_split_is_served_whole(tmp_path, reason):
     torch.manual_seed(0)
@@ -258,6 +282,25 @@ def test_function_that_cannot_be_split_is_served_whole(tmp_path, reason):
         assert_matches(url, predict, [{"x": x / 10} for x in range(20)])
 
 
+@pytest.mark.slow
+def test_class_with_a_lock_and_a_thread_pool_is_served_whole(tmp_path):
+    class Service:
+        def __init__(self, model):
+            self.model = model
+            self.lock = threading.Lock()
+            self.pool = ThreadPoolExecutor(2)
+
+        def predict(self, record):
+            with self.lock:
+                return self.pool.submit(self.model.predict_proba, pd.DataFrame([record])).result()[0].tolist()
+
+    service = Service(fit(LogisticRegression()))
+    report = save(tmp_path, {"m": service.model}, service.predict, draw_table(6, 1))
+    assert "lock" in report.calls["predict"]
+    with serve(report.manifest) as (url, _):
+        assert_matches(url, service.predict, draw_table(30, 2).to_dict("records"))
+
+
 def test_state_across_a_call_belongs_to_its_record(tmp_path):
     model = fit(LogisticRegression())
     kept = {}
@@ -277,6 +320,7 @@ def test_state_across_a_call_belongs_to_its_record(tmp_path):
         (lambda record: record["absent"], {}, "fails on `data`"),
         (lambda frame: frame.a.rank(), {"batched": True}, "other r"),
         (len, {"rule": "Mean"}, "the whole ensemble"),
+        (asyncio.sleep, {}, "async function"),
         ("predict", {}, "expected a function"),
     ],
 )

@@ -29,7 +29,13 @@ from ensemble_runtime.versions.pins import CLOUDPICKLE
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
 from ensemblectl.saving.packing.capture.findings import get_captures
-from ensemblectl.saving.packing.capture.reducers import reduce_by_reference, reduce_compiled_model, reduce_transformer
+from ensemblectl.saving.packing.capture.reducers import (
+    is_lock,
+    reduce_by_reference,
+    reduce_compiled_model,
+    reduce_threading_object,
+    reduce_transformer,
+)
 from ensemblectl.saving.packing.stand_ins import (
     is_library_method,
     list_replaced_objects,
@@ -94,6 +100,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduce_member(obj, self._members, findings.names)
         if findings.has_proxies and is_library_method(obj, self._members):
             return bind_method, (obj.__self__, obj.__name__)
+        if findings.has_proxies and is_lock(obj):  # the function is then served whole
+            raise TypeError("a record could hold this lock while it waits for a member")
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
             return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
         if is_user_module(obj):
@@ -102,7 +110,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
         findings.packages.add(module)
-        for reduce in (reduce_by_reference, reduce_compiled_model, reduce_transformer):
+        for reduce in (reduce_by_reference, reduce_compiled_model, reduce_threading_object, reduce_transformer):
             if (reduced := reduce(obj)) is not NotImplemented:
                 return reduced
         reduced = super().reducer_override(obj)

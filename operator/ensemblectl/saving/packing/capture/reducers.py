@@ -6,6 +6,9 @@ import io
 import os
 import pickle
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from operator import methodcaller
 from types import ModuleType
 from typing import Any
 
@@ -13,6 +16,8 @@ import numpy as np
 
 from ensemble_runtime.devices.captured_models import load_onnx_session, load_script_module
 from ensemblectl.saving.packing.user_code import is_user_module
+
+_LOCK_FACTORIES = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
 def reduce_by_reference(obj: object) -> Any:
@@ -37,6 +42,20 @@ def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:
             return holders[name]
     compiled = [name for name in holders if not str(vars(holders[name]).get("__file__")).endswith(".py")]
     return holders.get(min(compiled or holders, default=""))
+
+
+def is_lock(obj: object) -> bool:
+    """Return whether an object is a `Lock` or an `RLock` of `threading`."""
+    return type(obj) in _LOCK_FACTORIES
+
+
+def reduce_threading_object(obj: Any) -> Any:
+    """Store a lock or a thread pool as a new one, because its state belongs to the threads of this process."""
+    if is_lock(obj):
+        return methodcaller(_LOCK_FACTORIES[type(obj)]), (threading,)
+    if type(obj) is ThreadPoolExecutor and getattr(obj, "_initializer", None) is None:
+        return ThreadPoolExecutor, (getattr(obj, "_max_workers", None),)
+    return NotImplemented
 
 
 def reduce_compiled_model(obj: Any) -> Any:
