@@ -37,10 +37,11 @@ class WatchedFolder:
 
     def expect(self, *texts: str) -> None:
         """Wait until the log has these texts, in order, after the last expected one."""
-        deadline = time.monotonic() + 300
         for text in texts:
             while (found := self.log.read_text().find(text, self._offset)) < 0:
-                assert time.monotonic() < deadline, f"no {text!r} in\n{self.log.read_text()}"
+                # An analysis slows down with the machine, and logs its progress meanwhile.
+                silent_seconds = time.time() - self.log.stat().st_mtime
+                assert silent_seconds < 300, f"no {text!r} in\n{self.log.read_text()}"
                 time.sleep(0.02)
             self._offset = found + len(text)
 

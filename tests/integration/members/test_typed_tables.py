@@ -151,7 +151,7 @@ def test_imputer_before_catboost_gets_the_nulls():
 def test_plain_numbers_stay_in_one_fp32_input(tmp_path):
     served = init_table(save(fit_booster("XGBoost", FRAME[["debt", "rooms", "owner"]]), tmp_path), "--data", "rows.csv")
     (numbers,) = served.spec.inputs
-    assert (numbers.datatype, numbers.examples) == (Datatype.FP32, ())
+    assert (numbers.datatype, numbers.public_examples) == (Datatype.FP32, True)
     assert served.types == {"debt": "Float", "rooms": "Float", "owner": "Boolean"}
 
 
@@ -224,7 +224,8 @@ def test_code_that_reads_category_codes_gets_the_categories_of_training():
 def test_examples_hold_the_users_values_only_if_synthetic_ones_fail():
     frame = np.exp(FRAME[["debt"]])
     frame.to_csv("rows.csv", index=False)
-    assert not init_pickle(own_code(np.sin).fit(frame, TARGET), "--data", "rows.csv").spec.inputs[0].examples
+    (numbers,) = init_pickle(own_code(np.sin).fit(frame, TARGET), "--data", "rows.csv").spec.inputs
+    assert set(map(float, numbers.examples)).isdisjoint(frame["debt"])
     model = own_code(np.log).fit(frame, TARGET)
     served = init_pickle(model, "--data", "rows.csv")
     assert float(served.spec.inputs[0].examples[0]) == frame["debt"][0] and "values from --data" in served.stderr
