@@ -601,7 +601,8 @@ def test_examples_of_a_table_work_and_show_none_of_its_rows(
     fields = spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
     envelope = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "churn"}}
     manifest = yaml.safe_dump(envelope | {"spec": fields})
-    assert "1987-" in manifest and "publicExamples" not in manifest
+    assert "1987-" in manifest
+    assert [tensor.public_examples for tensor in spec.inputs] == [True, None]  # the numbers are rounded quartiles
     (tmp_path / "ensemble.yaml").write_text(manifest)
 
     with up(pin_plan(tmp_path / "ensemble.yaml")) as served:
