@@ -61,10 +61,10 @@ class Gateway:
         self.grouper = RecordGrouper(config, self.queue, SimpleNamespace(items=[0], cpu_nanoseconds=[0]))
         self.workers = [WorkerConnection(number, 0, print, print) for number in range(2)]
 
-    def submit(self, count, now, priority=0):
+    def submit(self, count, now, **options):
         for _ in range(count):
             lease = make_lease(self.pipeline.config)
-            job = Job(lease, self.pipeline, RequestOptions(priority), print, now, frozenset(), print)
+            job = Job(lease, self.pipeline, RequestOptions(**options), print, now, frozenset(), print)
             job.unstarted.append(Task(0, job, 0, {}))
             self.queue.add(job)
         return [records for records, _ in self.grouper.assign(self.workers, now)]
@@ -98,7 +98,14 @@ def test_returning_clients_form_a_group_again():
 def test_record_waits_only_for_busy_cpus_and_without_a_priority(kind, priority, groups):
     gateway = Gateway(build_config(kind=kind))
     gateway.submit(CLIENTS, 0)
-    assert len(gateway.submit(1, 0.001, priority)) == groups
+    assert len(gateway.submit(1, 0.001, priority=priority)) == groups
+
+
+def test_record_of_an_analysis_is_not_held_up_by_a_waiting_one():
+    gateway = Gateway(build_config())
+    gateway.submit(CLIENTS, 0)
+    assert gateway.submit(1, 0.001) == []
+    assert len(gateway.submit(1, 0.002, is_background=True)) == 1
 
 
 @pytest.mark.parametrize("named_results", [False, True])

@@ -2,6 +2,7 @@
 
 import pickle
 import runpy
+from importlib.util import find_spec
 
 import pandas
 import pytest
@@ -30,7 +31,7 @@ def test_torch_code_runs_without_the_stack_of_modes_and_torchscript(monkeypatch)
     expected = layer(torch.ones(1, 2))
     monkeypatch.delattr(torch.overrides, "_get_current_function_mode_stack")
     monkeypatch.delattr(torch, "ScriptMethod")
-    patches = runpy.run_module("ensemble_runtime.devices.torch_patches")
+    patches = runpy.run_path(find_spec("ensemble_runtime.devices.torch_patches").origin)
 
     class Mode(patches["PatchingMode"]):
         def __torch_function__(self, operator, types, args=(), kwargs=None):
