@@ -100,7 +100,8 @@ def test_week_with_new_words_passes_the_default_analysis_in_the_same_pod(
         records = read_week(tmp_path, 0)["records"][:RECORDS]
         messages.deploy(first, records)
         containers = list_containers(messages)
-        with messages.send_load(records, [first, second]):
+        # The default rate saturates two cores, and an analysis yields to the clients of a saturated replica.
+        with messages.send_load(records, [first, second], per_second=0.5):
             messages.deploy(second, records)
         rollout = messages.space.status("messages")["rollout"]
         assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")

@@ -35,8 +35,8 @@ class Release:
 class _RecordLoad(Load):
     """Sends the same records in each request, and accepts the predictions of any of the releases."""
 
-    def __init__(self, url: str, records: object, releases: Sequence[Release]) -> None:
-        super().__init__(url, lambda *_: False, clients=2, per_second=5, timeout=60)
+    def __init__(self, url: str, records: object, releases: Sequence[Release], per_second: float) -> None:
+        super().__init__(url, lambda *_: False, clients=2, per_second=per_second, timeout=60)
         self._body = json.dumps({"instances": records})
         self._releases = releases
 
@@ -112,9 +112,9 @@ class Pushed:
                 load.more(4)
 
     @contextmanager
-    def send_load(self, records: object, releases: Sequence[Release]) -> Iterator[Load]:
+    def send_load(self, records: object, releases: Sequence[Release], per_second: float = 5) -> Iterator[Load]:
         """Send requests during the block. Each must get the predictions of one of the releases."""
-        with _RecordLoad(self._predict_url, records, releases) as load:
+        with _RecordLoad(self._predict_url, records, releases, per_second) as load:
             load.more(4)
             yield load
         assert not load.failures, load.summary()
