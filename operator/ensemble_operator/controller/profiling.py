@@ -267,14 +267,11 @@ class ProfilingManager:
         except ValueError:
             profiles = ()
         is_background = wanted is not None and wanted[1].known
-        needs_layers = wanted is not None and wanted[1].needs_layers
         if not profiles:
             record_failure = self._postpone if is_background else self.backoff.record_failure
             record_failure(pod_key, _describe_failure(pod, message), now)
             return []
-        # Without a backoff, a pod that succeeds and adds nothing would be recreated at once, and for ever.
-        adds_part = needs_layers or any(profile.architecture for profile in profiles)
-        if is_background and not (_has_succeeded(pod) and adds_part):  # the rest of the profile is requested again
+        if wanted is not None and _leaves_profile_incomplete(pod, profiles, wanted[1]):  # it is requested again
             self._postpone(pod_key, "the pod ended before the profile was complete", now)
         else:
             self.backoff.reset(pod_key)
@@ -294,6 +291,14 @@ class ProfilingManager:
         ]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
+
+
+def _leaves_profile_incomplete(pod: ManagedPod, profiles: Iterable[Profile], missing: MissingProfile) -> bool:
+    """Return whether a background pod has failed, or has succeeded without the part that it was to add."""
+    if not missing.known:
+        return False
+    adds_part = missing.needs_layers or any(profile.architecture for profile in profiles)
+    return not (_has_succeeded(pod) and adds_part)
 
 
 def _complete_result(profile: Profile, pod: ManagedPod, request: ProfilingRequest, missing: MissingProfile) -> Profile:

@@ -46,10 +46,7 @@ def build_table_inputs(
         for use in uses:
             if use.listed_categories:
                 categories[use.model.file][name] = use.listed_categories
-    # The examples of a Python class may be real rows, which must not become public with the quartiles.
-    has_python_class = any(model.signature.class_name is not None for model in models)
-    if len(columns) <= MAX_SHOWN_COLUMNS and not has_python_class:
-        columns = _add_typical_numbers(columns, uses_by_name, hints)
+    columns = _add_typical_numbers(models, columns, uses_by_name, hints)
     tensors = _add_positions(_build_tensors(models, columns), columns, names.per_model)
     _report_columns(tensors, columns, names.evidence, decisions)
     _report_limited_strings(limited, decisions)
@@ -78,9 +75,16 @@ def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) 
 
 
 def _add_typical_numbers(
-    columns: Sequence[TypedColumn], uses_by_name: Mapping[str, Sequence[ColumnUse]], hints: Hints
+    models: Sequence[InspectedModel],
+    columns: Sequence[TypedColumn],
+    uses_by_name: Mapping[str, Sequence[ColumnUse]],
+    hints: Hints,
 ) -> list[TypedColumn]:
     """Give plausible examples to the columns of `--data` in which every model accepts any number."""
+    # The examples of a Python class may be real rows, which must not become public with the quartiles.
+    has_python_class = any(model.signature.class_name is not None for model in models)
+    if has_python_class or len(columns) > MAX_SHOWN_COLUMNS:
+        return list(columns)
     completed = []
     for column in columns:
         data = hints.table.get(column.name)

@@ -100,8 +100,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduce_member(obj, self._members, findings.names)
         if findings.has_proxies and is_library_method(obj, self._members):
             return bind_method, (obj.__self__, obj.__name__)
-        if findings.has_proxies and is_lock(obj):  # the function is then served whole
-            raise TypeError("a record could hold this lock while it waits for a member")
+        self._reject_lock(obj)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
             return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
         if is_user_module(obj):
@@ -117,6 +116,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, FunctionType) and reduced is not NotImplemented and obj not in findings.functions:
             self._record_function(obj)
         return reduced
+
+    def _reject_lock(self, obj: object) -> None:
+        """Keep a `predict` with a lock from being split. It is then served whole."""
+        if self._findings.has_proxies and is_lock(obj):
+            raise TypeError("a record could hold this lock while it waits for a member")
 
     def _record_function(self, function: FunctionType) -> None:
         findings = self._findings

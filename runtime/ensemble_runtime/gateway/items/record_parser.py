@@ -135,7 +135,7 @@ class RecordParser(ItemParser):
 
 
 def _begins_with_scalar(rows: Any) -> bool:
-    """Return whether the first row is an object whose first value is no container."""
+    """Return whether the first row is an object whose first value is not a container."""
     if type(rows) is not list or not rows or type(rows[0]) is not dict:
         return False
     return type(next(iter(rows[0].values()), None)) in _SCALAR_TYPES
