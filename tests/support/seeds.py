@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import random
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -48,3 +50,15 @@ def seed_hypothesis(config: pytest.Config) -> None:
     # Hypothesis also draws the literals of each of our modules that is imported, and has no setting for that. The
     # examples would then depend on the tests that the same worker ran before, and no seed could replay a failure.
     providers.is_local_module_file = lambda path: False
+
+
+def rotate_seeds(seeds: range, *, fixed: int, drawn: int) -> list[Any]:
+    """Return the parameters of a test that has too many seeds to run them all at once.
+
+    Args:
+        seeds: All of the test's seeds.
+        fixed: How many of the first seeds run in CI.
+        drawn: How many of the others run in the slow tier. The run's seed selects them, so each night runs other ones.
+    """
+    others = random.Random(read_seed() or 0).sample(seeds[fixed:], drawn)
+    return [*seeds[:fixed], *(pytest.param(seed, marks=pytest.mark.slow) for seed in sorted(others))]

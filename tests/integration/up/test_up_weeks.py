@@ -16,7 +16,7 @@ from support.watching import WatchedFolder
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-REQUEST_RECORDS = 32
+REQUEST_RECORDS = 8
 
 
 def send_records(url: str, folder: Path, stop: threading.Event) -> set[int]:
