@@ -130,3 +130,27 @@ def test_ensemble_from_before_the_limit_keeps_its_size(fleet):
         fleet.run(40)
 
     assert count_cores(fleet) == [4]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    "serving", [{}, {"quorum": {"minMembers": 1, "deadlineMs": 100}}], ids=["all members", "quorum"]
+)
+def test_replica_across_nodes_gets_its_lost_shard_back(fleet, serving, restarts):
+    for name in "ab":
+        fleet.add_node(name, **SMALL_NODE)
+    add_folds(fleet, memory_mib=2000, serving=serving, devices={"max": 2})
+    (head,) = fleet.list_endpoints("model")
+    (lost,) = {"a", "b"} - {head["spec"]["nodeName"]}
+
+    fleet.remove_node(lost)
+    if restarts:
+        fleet.restart_operator()
+    fleet.run(30)
+    assert [pod["metadata"]["uid"] for pod in fleet.list_pods("model")] == [head["metadata"]["uid"]]
+
+    fleet.add_node(lost, **SMALL_NODE)
+    fleet.run(60)
+
+    assert sorted(pod["spec"].get("nodeName", "") for pod in fleet.list_pods("model")) == ["a", "b"]
+    assert len(fleet.list_endpoints("model")) == 1

@@ -36,7 +36,10 @@ def claim_held_devices(snapshot: Snapshot, state: EnsembleState) -> None:
             is_closed = usable[0].whole.name in snapshot.free.nodes[usable[0].node].closed_gpus
             usable = [] if is_closed and index in request.holdings.starting else [update_share(request, usable[0])]
         claimed = snapshot.claim(request, usable)
-        if any(snapshot.capacity.is_free(device) for device in {*usable} - {*claimed}):
+        # The inventory may describe a claimed device differently, for example with more memory.
+        claimed_slots = {(device.node, device.name) for device in claimed}
+        lost = [device for device in usable if (device.node, device.name) not in claimed_slots]
+        if any(snapshot.capacity.is_free(device) for device in lost):
             state.preempted.add(index)
         state.held[index] = Replica(claimed, held.running, held.plan)
 

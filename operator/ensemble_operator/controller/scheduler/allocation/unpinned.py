@@ -161,7 +161,7 @@ def _add_pending_replicas(
     # A rollout that cannot surge first tries the devices of the pods that it replaces.
     for index in sorted(request.demand.indices.difference(state.placed, request.holdings.replaced, state.preempted)):
         may_wait = request.moves.surge if index in serving else not must_yield
-        if not may_wait:
+        if not may_wait or _is_stranded_across_nodes(state, index):
             continue
         placed = _recover_pending_plan(snapshot, request, index) or _plan_smallest_pod(snapshot, request, index)
         if placed is None:
@@ -171,6 +171,21 @@ def _add_pending_replicas(
         snapshot.quota.charge(request, placed.devices, 1, snapshot.capacity.is_used_by)
         state.pending[index] = placed.plan
         state.stranded.pop(index, None)
+
+
+def _is_stranded_across_nodes(state: EnsembleState, index: int) -> bool:
+    """Return whether a replica of several pods waits for a node.
+
+    It spans nodes because no node fits it whole. One Pending pod would replace its plan, so that it would never get
+    its lost shard back.
+    """
+    replica = state.stranded.get(index)
+    if replica is None or index not in state.request.holdings.up_to_date:
+        return False
+    nodes = {device.node for device in replica.devices}
+    # After a restart, the operator knows only the pods that remain.
+    running_members = {member for _, _, member in replica.running}
+    return len(nodes) > 1 or len(running_members) < len(state.request.members)
 
 
 def _plan_smallest_pod(snapshot: Snapshot, request: DeviceRequest, index: int) -> ReplicaPlacement | None:
