@@ -16,7 +16,7 @@ from xdist.scheduler import LoadScopeScheduling
 from ensemblectl.cli.output import show_messages_on_stderr
 from support.file_times import FileTimes
 from support.passive_threads import make_threads_passive, set_native_variables
-from support.seeds import SEED_VARIABLE, read_seed, seed_hypothesis
+from support.seeds import SEED_VARIABLE, read_seed, rotate_slow_cases, seed_hypothesis
 from support.tiers import MARKED_FOLDERS
 from support.warm_start.client import WarmStarter
 
@@ -41,8 +41,9 @@ INSTALLATION_TESTS = re.compile(r"tests/cluster/test_(chart_|cluster_commands|im
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark tests by their folder, before `-m` selects by marker."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark tests by their folder, before `-m` selects by marker, and rotate the long lists of cases."""
+    rotate_slow_cases(config, items)
     for item in items:
         folder = item.path.relative_to(TESTS).parts[0]
         if folder in MARKED_FOLDERS:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from typing import Any
+from collections import defaultdict
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -52,13 +52,18 @@ def seed_hypothesis(config: pytest.Config) -> None:
     providers.is_local_module_file = lambda path: False
 
 
-def rotate_seeds(seeds: range, *, fixed: int, drawn: int) -> list[Any]:
-    """Return the parameters of a test that has too many seeds to run them all at once.
+def rotate_slow_cases(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep `count` slow cases of each test that is marked `rotate(count)`. The seed selects them."""
+    cases: dict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        marker = item.get_closest_marker("rotate")
+        if marker is not None and item.get_closest_marker("slow") is not None:
+            function = item.nodeid.partition("[")[0]
+            cases[function, marker.args[0]].append(item)
 
-    Args:
-        seeds: All of the test's seeds.
-        fixed: How many of the first seeds run in CI.
-        drawn: How many of the others run in the slow tier. The run's seed selects them, so each night runs other ones.
-    """
-    others = random.Random(read_seed() or 0).sample(seeds[fixed:], drawn)
-    return [*seeds[:fixed], *(pytest.param(seed, marks=pytest.mark.slow) for seed in sorted(others))]
+    resting: set[pytest.Item] = set()
+    for (function, count), slow_cases in cases.items():
+        random.Random(f"{function} {read_seed()}").shuffle(slow_cases)
+        resting.update(slow_cases[count:])
+    config.hook.pytest_deselected(items=list(resting))
+    items[:] = [item for item in items if item not in resting]

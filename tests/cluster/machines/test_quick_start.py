@@ -14,7 +14,8 @@ from support.manual.pages import Page
 from support.testbed import images
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
-from support.testbed.operating import A100, Space
+from support.testbed.operating import Space
+from support.testbed.processes import wait_for
 from support.testbed.quick_start import ENSEMBLE, KUBERNETES, MEMBERS, QuickStart, list_problems
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
@@ -33,12 +34,20 @@ def quick_start(machines: Machines, cluster: Cluster, room: str, tmp_path: Path)
 
 @pytest.fixture
 def without_gpus(machines: Machines) -> Iterator[None]:
-    """Hide the simulated GPUs. kind has none, and the page would show their failed profiling pods."""
-    label = "nvidia.com/gpu.product"
-    nodes = machines.plane.kubectl("get", "nodes", "-l", label, "-o", "name").split()
-    machines.plane.kubectl("label", *nodes, f"{label}-")
+    """Withdraw the simulated GPUs. kind has none, and the page would show their failed profiling pods."""
+    nodes = machines.nodes.values()
+
+    def count_gpus() -> int:
+        return sum(node.allocatable("nvidia.com/gpu") for node in nodes)
+
+    usual_count = count_gpus()
+    for node in nodes:
+        node.break_gpus(*node.place.gpus)
+    wait_for(lambda: count_gpus() == 0, "no GPUs")
     yield
-    machines.plane.kubectl("label", *nodes, f"{label}={A100}")
+    for node in nodes:
+        node.break_gpus()
+    wait_for(lambda: count_gpus() == usual_count, "all GPUs back")
 
 
 @pytest.mark.usefixtures("without_gpus")

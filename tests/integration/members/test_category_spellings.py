@@ -15,7 +15,6 @@ import xgboost
 
 from ensemble_runtime.errors import ModelInvalidError
 from support.library_warnings import IGNORE_LIBRARY_WARNINGS
-from support.seeds import rotate_seeds
 from support.tables import init_table
 from support.trees import predict, save
 
@@ -65,7 +64,8 @@ def write_formats(table: pd.DataFrame) -> list[Path]:
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-@pytest.mark.parametrize("seed", rotate_seeds(range(12), fixed=3, drawn=3))
+@pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 12))])
+@pytest.mark.rotate(9)
 def test_every_format_gives_the_predictions_of_training(library: str, seed: int) -> None:
     random = np.random.default_rng(seed)
     table = draw_table(random)

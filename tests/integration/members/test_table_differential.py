@@ -20,7 +20,6 @@ from threadpoolctl import threadpool_limits
 
 from support.date_features import split_dates
 from support.library_warnings import IGNORE_LIBRARY_WARNINGS
-from support.seeds import rotate_seeds
 from support.tables import init_table
 from support.trees import predict, save
 
@@ -157,7 +156,8 @@ def make_requests(frame: pd.DataFrame) -> pd.DataFrame:
     return rows
 
 
-@pytest.mark.parametrize("seed", rotate_seeds(range(80), fixed=4, drawn=8))
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 80))])
+@pytest.mark.rotate(8)
 def test_served_result_equals_the_librarys(seed: int, tmp_path: Path) -> None:
     random = np.random.default_rng(seed)
     frame, target = make_frame(random)

@@ -60,6 +60,7 @@ BUILDS: dict[str, Callable[[ModuleType, str], onnx.ModelProto]] = {
 @pytest.mark.parametrize("kind", ["LSTM", *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("GRU", "RNN"))])
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("steps", [5, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 1))])
+@pytest.mark.rotate(8)
 def test_random_placement_matches_reference(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, kind: str, build: str, steps: int
 ) -> None:

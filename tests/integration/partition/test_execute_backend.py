@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 1])
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("case", backend_cases(), ids=lambda case: case.name)
+@pytest.mark.rotate(18)
 def test_backend_case(two_devices: tuple[Device, Device], case: Any, first: int, steps: int) -> None:
     for inputs, outputs in case.data_sets:
         model, feeds = with_weights(case.model, inputs)

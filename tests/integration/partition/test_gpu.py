@@ -54,6 +54,7 @@ def devices(gpu: AbsentGpu, two_devices: Devices) -> Devices:
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("steps", [0, 5])
+@pytest.mark.rotate(6)
 def test_random_placement_matches_reference_without_duplicate_transfers(
     recurrent_models: ModuleType, whole: Any, gpu: AbsentGpu, devices: Devices, kind: str, build: str, steps: int
 ) -> None:

@@ -21,16 +21,16 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from support.seeds import rotate_seeds
-
 MOST, CLASSES = 6, 3
 STAGED = ("Mean", "WeightedMean", "SoftVote", "HardVote", "GeometricMean")
 RULES = (*STAGED, "Median", "Maximum")
 MATRICES = {f"m{i}": np.random.default_rng(i).normal(size=(MOST, CLASSES)).astype("f4") for i in range(MOST)}
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 120))]
 Document = dict[str, Any]
 
 
-@pytest.mark.parametrize("seed", rotate_seeds(range(120), fixed=2, drawn=12))
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.rotate(12)
 def test_output_is_rule_over_successful_members(seed: int, start: Any, configs: Any, tmp_path: Path) -> None:
     draw = random.Random(seed)
     ensemble = drawn(draw, tmp_path)

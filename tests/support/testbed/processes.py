@@ -110,16 +110,19 @@ class Program:
 
 
 def wait_for(condition: Callable[[], bool], what: str, seconds: float = PATIENCE_SECONDS) -> None:
-    """Poll a condition 20 times per second until it holds.
+    """Poll a condition until it holds: at first 20 times per second, and less often in a long wait.
+
+    Many conditions call an API server or start a program, which takes CPU time from the work that they wait for.
 
     Raises:
         TimeoutError: It did not hold in time.
     """
-    limit = time.monotonic() + seconds
+    started = time.monotonic()
     while not condition():
-        if time.monotonic() > limit:
+        waited = time.monotonic() - started
+        if waited > seconds:
             raise TimeoutError(f"not within {seconds:g} s: {what}")
-        time.sleep(0.05)
+        time.sleep(min(0.05 + waited / 20, 0.3))
 
 
 def free_ports(count: int, address: str = "127.0.0.1") -> list[int]:

@@ -105,18 +105,19 @@ def test_search_is_within_five_percent_of_optimum(seed: int, count: int) -> None
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("count", [9, *(pytest.param(n, marks=pytest.mark.slow) for n in range(10, MAX_TASKS + 1))])
-def test_search_is_within_five_percent_of_optimum_on_larger_graphs(count: int) -> None:
+@pytest.mark.parametrize("seed", range(LATENCY_SEEDS))
+@pytest.mark.rotate(4)
+def test_search_is_within_five_percent_of_optimum_on_larger_graphs(count: int, seed: int) -> None:
     """A 5% tolerance cuts the exact solver's node count to a tenth."""
-    for seed in range(LATENCY_SEEDS):
-        instance = random_graph(seed, count)
-        best = minimize_makespan(instance)
-        proof = prove_makespan(instance, tolerance=PLANNING_TOLERANCE)
-        assert proof is not None and proof.complete, seed
-        assert best.makespan <= 1.05 * proof.schedule.makespan, seed
-        if seed < MEMORY_SEEDS:
-            smallest = prove_bytes(instance, 1.3 * best.makespan, tolerance=PLANNING_TOLERANCE)
-            assert smallest is not None and smallest.complete, seed
-            assert minimize_bytes_refined(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound, seed
+    instance = random_graph(seed, count)
+    best = minimize_makespan(instance)
+    proof = prove_makespan(instance, tolerance=PLANNING_TOLERANCE)
+    assert proof is not None and proof.complete
+    assert best.makespan <= 1.05 * proof.schedule.makespan
+    if seed < MEMORY_SEEDS:
+        smallest = prove_bytes(instance, 1.3 * best.makespan, tolerance=PLANNING_TOLERANCE)
+        assert smallest is not None and smallest.complete
+        assert minimize_bytes_refined(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound
 
 
 @settings(max_examples=20, deadline=None)

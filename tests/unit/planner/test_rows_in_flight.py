@@ -203,11 +203,15 @@ def compare_added_devices(seed: int, queue: RowQueue, *, knows_queue: bool = Tru
 
 
 QUEUES = {"scans": SCANS, "tiles": RowQueue(64, is_ordered=True), "photos": PHOTOS, "rows": RowQueue(1024)}
-SEEDS = [pytest.param(range(5), marks=pytest.mark.lengthy), pytest.param(range(5, 100), marks=pytest.mark.slow)]
+SEEDS = [
+    pytest.param(range(5), marks=pytest.mark.lengthy),
+    *(pytest.param(range(first, first + 5), marks=pytest.mark.slow) for first in range(5, 100, 5)),
+]
 
 
-@pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
+@pytest.mark.parametrize("seeds", SEEDS, ids=str)
 @pytest.mark.parametrize("queue", QUEUES.values(), ids=QUEUES.keys())
+@pytest.mark.rotate(12)
 def test_more_devices_are_never_slower(queue: RowQueue, seeds: range) -> None:
     ratios = {seed: compare_added_devices(seed, queue) for seed in seeds}
     assert {seed: ratio for seed, ratio in ratios.items() if ratio < 0.95} == {}

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from ensemble_operator.planner import Plan, Problem
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_runtime.errors import OutOfMemoryError
-from support.seeds import rotate_seeds
 
 Draw = Callable[..., Problem]
 seeds = st.integers(0, 10**6)
@@ -92,7 +91,8 @@ def test_more_devices_or_memory_never_lower_rate(draw: Draw, seed: int) -> None:
         assert make_plan(richer, evaluations=50, exact_nodes=300).rate >= rate * 0.999
 
 
-@pytest.mark.parametrize("seed", rotate_seeds(range(20), fixed=5, drawn=4))
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 20))])
+@pytest.mark.rotate(5)
 def test_plan_is_within_one_percent_of_optimum(draw: Draw, seed: int) -> None:
     problem = draw(seed, max_devices=4, max_members=4)
     try:

@@ -186,11 +186,15 @@ def simulate(monkeypatch: pytest.MonkeyPatch, layout: str, scheduler: Scheduler)
         return sum(arena.lost_wakeups)
 
 
+SLOW_SEEDS = [pytest.param(range(first, first + 25), marks=pytest.mark.slow) for first in range(25, 300, 25)]
+
+
 @pytest.mark.lengthy
-@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 300), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(25), *SLOW_SEEDS], ids=str)
 @pytest.mark.parametrize("early_timeouts", [False, True], ids=["no timeouts", "timeouts race wake-ups"])
 @pytest.mark.parametrize("short_batch_seconds", [0.0, 1e3], ids=["long batches", "short batches"])
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.rotate(16)
 def test_no_wakeup_is_lost_or_counted(
     monkeypatch: pytest.MonkeyPatch, layout: str, short_batch_seconds: float, early_timeouts: bool, seeds: range
 ) -> None:

@@ -83,6 +83,7 @@ def cells(plan):
 @pytest.mark.parametrize(
     ("gpus", "mib"), [(1, 1024), pytest.param(2, 9000, marks=pytest.mark.extended)], ids=["whole", "in two parts"]
 )
+@pytest.mark.rotate(4)
 def test_member_edit_changes_at_most_one_cell(gpus, mib, spare, edit):
     there = [node("n0", gpus=gpus + spare), *profiles(mib)]
     there[0]["status"]["allocatable"] |= {"memory": "512Gi", "cpu": "64"}  # only the GPUs limit the placement
