@@ -34,7 +34,7 @@ jobs:
         run: sudo apt-get install --yes --no-install-recommends default-jre-headless haproxy npm runsc valgrind
       # The test cluster's nodes need root. With CI=true, a test whose requirements are missing fails.
       - name: Run the tests
-        run: sudo env "PATH=$PATH" "ENSEMBLES_SEED=$ENSEMBLES_SEED" CI=true make ${{ matrix.target }}
+        run: sudo env "PATH=$PATH" "ENSEMBLES_SEED=$ENSEMBLES_SEED" ENSEMBLES_TEST_UPDATES=50 CI=true make ${{ matrix.target }}
       - name: Let the runner save the cache
         run: sudo chown -R "$USER" ~/.cache/ensembles
 

@@ -22,7 +22,7 @@ from support.testbed.served import Served
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 
 ONE_CORE = {"kinds": ["CPU"], "max": 1}
-UPDATES = int(os.environ.get("ENSEMBLES_TEST_UPDATES", "50"))
+UPDATES = int(os.environ.get("ENSEMBLES_TEST_UPDATES", "10"))
 
 
 def uids(served: Served) -> set[str]:
