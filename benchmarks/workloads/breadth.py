@@ -387,16 +387,19 @@ def compare_with_mosec(
     return comparisons
 
 
-def describe_worst(comparisons: Sequence[Comparison], start: str) -> list[str]:
-    """Return the table's row for the lowest ratio at one kind of start."""
+def summarize_ratios(comparisons: Sequence[Comparison], start: str) -> list[list[str]]:
+    """Return the table's rows for the median and the lowest ratio at one kind of start."""
     candidates = [comparison for comparison in comparisons if comparison.start == start]
     worst = min(candidates, key=lambda comparison: comparison.ratio)
-    cells = {
-        "ensemble": f"worst: {worst.name}",
-        "start": start,
-        "ratio": f"{worst.ratio:.2f}",
+    summaries = {
+        "median": median(comparison.ratio for comparison in candidates),
+        f"worst: {worst.name}": worst.ratio,
     }
-    return [cells.get(column, "") for column in HEADER]
+    rows = []
+    for name, value in summaries.items():
+        cells = {"ensemble": name, "start": start, "ratio": f"{value:.2f}"}
+        rows.append([cells.get(column, "") for column in HEADER])
+    return rows
 
 
 def describe_method(workloads: Sequence[Workload | FunctionWorkload], effort: Effort) -> str:
@@ -441,7 +444,8 @@ def measure_breadth(effort: Effort) -> Report:
         for workload in workloads:
             comparisons += compare_with_mosec(workload, models, installation, effort)
     rows = [comparison.row for comparison in comparisons]
-    rows += [describe_worst(comparisons, start) for start in (FIRST_START, RESTART)]
+    for start in (FIRST_START, RESTART):
+        rows += summarize_ratios(comparisons, start)
     return Report(describe_method(workloads, effort), HEADER, rows)
 
 
