@@ -1,15 +1,17 @@
-"""The bounds check of CTR tables, on files that CatBoost wrote."""
+"""The bounds checks of trees and CTR tables, on files that CatBoost wrote."""
 
 from __future__ import annotations
 
+import json
 import struct
 
 import catboost
 import numpy as np
 import pytest
+from flatbuffers.table import Table
 
 from ensemble_runtime.backends.registry import read_signature
-from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables
+from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables, check_tree_indices
 from ensemble_runtime.errors import ModelInvalidError
 from support.trees import make_table, save, train
 
@@ -30,6 +32,8 @@ def test_trained_models_pass(seed, tmp_path):
         cat_features=sorted({0, 1, 2, 4} - set(texts)),
         text_features=texts,
         max_ctr_complexity=4,
+        one_hot_max_size=2 + 3 * (seed % 2),
+        grow_policy=["SymmetricTree", "Depthwise", "Lossguide"][seed // 2],
         thread_count=1,
         verbose=0,
         allow_writing_files=False,
@@ -61,6 +65,53 @@ def test_any_damage_passes_or_raises_value_error(tmp_path):
             check_ctr_tables(content[:position])
         try:
             check_ctr_tables(content[:position] + random.bytes(1) + content[position + 1 :])
+        except ValueError:
+            rejected += 1
+    assert rejected
+
+
+def locate_trees_vector(content: bytes, field: int) -> int:
+    """Return the position of a vector in `TModelTrees`, as the FlatBuffers library finds it."""
+    core = Table(content, 8 + struct.unpack_from("<I", content, 8)[0])
+    trees = Table(content, core.Indirect(core.Pos + core.Offset(6)))
+    return trees.Vector(trees.Offset(4 + 2 * field))
+
+
+@pytest.mark.parametrize("value", [14_336, -1])
+@pytest.mark.parametrize("field", [1, 2, 3], ids=["splits", "sizes", "starts"])
+def test_index_beyond_the_trees_is_rejected(field, value, tmp_path):
+    path = save(train("CatBoost", make_table()), tmp_path)
+    content = bytearray(path.read_bytes())
+    position = locate_trees_vector(content, field)
+    struct.pack_into("<i", content, position, value)
+    path.write_bytes(content)
+    with pytest.raises(ModelInvalidError, match=r"corrupt.*not exist"):
+        read_signature(path, "CatBoost")
+
+
+def test_last_condition_is_the_highest_valid_split(tmp_path):
+    model = train("CatBoost", make_table(), one_hot_max_size=3)
+    model.save_model(str(tmp_path / "model.json"), format="json")
+    conditions = 0
+    for features in json.loads((tmp_path / "model.json").read_text())["features_info"].values():
+        conditions += sum(len(feature.get("borders") or feature.get("values") or ()) for feature in features)
+    content = bytearray(save(model, tmp_path).read_bytes())
+    position = locate_trees_vector(content, 1)
+
+    struct.pack_into("<i", content, position, conditions - 1)
+    check_tree_indices(content)
+    struct.pack_into("<i", content, position, conditions)
+    with pytest.raises(ValueError, match="condition that does not exist"):
+        check_tree_indices(content)
+
+
+def test_any_damage_to_the_core_passes_or_raises_value_error(tmp_path):
+    content = save(train("CatBoost", make_table()), tmp_path).read_bytes()
+    random = np.random.default_rng(0)
+    rejected = 0
+    for position in random.integers(0, find_core_end(content), 2000):
+        try:
+            check_tree_indices(content[:position] + random.bytes(1) + content[position + 1 :])
         except ValueError:
             rejected += 1
     assert rejected

@@ -14,7 +14,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective, parse_levels
-from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables
+from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables, check_tree_indices
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
@@ -47,6 +47,7 @@ class CatBoostBackend(TabularBackend):
         import catboost
 
         with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            check_tree_indices(content)
             check_ctr_tables(content)
         return wrap_model(catboost.CatBoost().load_model(str(path)), threads)
 
