@@ -73,6 +73,18 @@ def test_edit_that_needs_a_larger_node_gets_a_pending_pod(fleet):
     assert fleet.list_serving_nodes("model") == ["large"] and len(fleet.api.created_pods) == 2
 
 
+def test_smaller_successor_does_not_count_on_the_cores_of_the_pod_that_it_replaces(fleet):
+    fleet.add_node("node", cores=3)
+    add_folds(fleet, members=3, devices={"max": 3})
+
+    fleet.edit("model", members=fleet.get_ensemble("model")["spec"]["members"][:2], devices={"max": 2})
+    fleet.run(60)
+
+    assert count_cores(fleet) == [2]
+    serving_pods = [pod for pod in fleet.api.created_pods if "preflight" not in pod["metadata"]["name"]]
+    assert [get_amount(pod, "cpu") for pod in serving_pods] == [3000, 2000], "no Pending pod came between them"
+
+
 def test_pending_pod_does_not_take_the_core_of_an_update(fleet):
     fleet.add_node("node", **SMALL_NODE)
     add_folds(fleet)

@@ -114,7 +114,12 @@ class Mover:
         request = restrict_to_gpus(state.request, index)
         request = replace(request, avoided_nodes=avoided | self.draining_nodes)
         solve = warm_started(Replica(before.devices, before.running), self.snapshot.solve)
-        return self.snapshot.try_place(request, state.siblings - Counter(before.nodes), solve)
+        snapshot = self.snapshot
+        if dropped_cores := _list_dropped_cores(state, index):
+            # The old pod holds them until its successor is ready, so kube-scheduler would never place that on them.
+            snapshot = snapshot.copy()
+            snapshot.free.claim(dropped_cores)
+        return snapshot.try_place(request, state.siblings - Counter(before.nodes), solve)
 
     def improve(self, state: EnsembleState) -> None:
         """Replan one replica on free devices if it gains enough."""
@@ -199,6 +204,18 @@ def _split_changing_replicas(state: EnsembleState) -> tuple[set[int], set[int]]:
             overlaps = {(d.node, d.name) for d in devices} & {(d.node, d.name) for d in placed.devices}
             (in_place if overlaps else surging).add(index)
     return in_place, surging
+
+
+def _list_dropped_cores(state: EnsembleState, index: int) -> list[Device]:
+    """Return the CPU devices that a replica's running pods hold, but its new plan does not use."""
+    holdings = state.request.holdings
+    held = holdings.replicas.get(index)
+    if held is None:
+        return []
+    planned_slots = {(device.node, device.name) for device in state.placed[index].devices}
+    dropped_slots = holdings.live_pods.keys() - planned_slots
+    cores = [device for device in held.devices if device.kind is DeviceKind.CPU]
+    return [device for device in cores if (device.node, device.name) in dropped_slots]
 
 
 def mark_replaceable(snapshot: Snapshot, states: Iterable[EnsembleState]) -> None:
