@@ -104,7 +104,8 @@ def test_only_replica_expands_only_onto_free_devices(space: Space, operator: Ope
 
 def apply_on_cores(space: Space, name: str, *members: str, uri: str = "https://models/{}.onnx", **spec: Any) -> None:
     """Apply an ensemble whose members run only on CPU."""
-    body = ensemble(name, space.namespace, devices={"kinds": ["CPU"]}, **spec)
+    spec.setdefault("devices", {"kinds": ["CPU"]})
+    body = ensemble(name, space.namespace, **spec)
     body["spec"]["members"] = [
         {
             "name": member,
@@ -162,7 +163,8 @@ def test_mesh_sidecars_do_not_block_any_ensemble(space: Space, meshed: Space) ->
     for one in (space, meshed):
         one.profiles("a", "b", "c", "d", device_type="cpu-1", memory_mib=64)
     here = {"placement": ON["steady-cores"], "rollout": {"replan": "Never"}}
-    apply_on_cores(meshed, "first", "a", "b", "c", "d", **here)
+    # Without `max`, it would take only two cores.
+    apply_on_cores(meshed, "first", "a", "b", "c", "d", devices={"kinds": ["CPU"], "max": 4}, **here)
     meshed.wait("first")
     assert len(devices(meshed, "first")) == 3
     apply_on_cores(meshed, "first", "a", "b", **here)

@@ -91,7 +91,9 @@ def test_standby_of_the_same_installation_is_no_conflict_and_takes_over(
 
             leader.program.kill(signal.SIGTERM)
             space.apply("digits", {"a": 1.0}, replicas=2)
-            space.wait("digits", "UpToDate", seconds=14)  # less than the Lease's duration
+            # The limit is less than the Lease's duration, so the leader must have released it.
+            wait_for(lambda: standby.metrics()["ensembles_operator_leader"] == 1, "the standby leads", 14)
+            space.wait("digits", "UpToDate")
             assert uids(space) > before
             assert find_planning_process(standby) == planning_process
             space.clear()
