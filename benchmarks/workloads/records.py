@@ -1,6 +1,6 @@
 """JSON records for tree ensembles, compared with their libraries and with ONNX Runtime behind mosec.
 
-`ONLY=folds`, `ONLY=blend` or `ONLY=wide` selects one ensemble.
+`ONLY` selects some of the ensembles `folds`, `blend` and `wide`, separated by commas.
 `--onnx` compares only single records for the folds, with ONNX Runtime.
 """
 
@@ -229,7 +229,7 @@ def describe_servers(effort: Effort) -> str:
 def measure_records(effort: Effort) -> Report:
     """Measure the selected ensembles."""
     only = os.environ.get("ONLY")
-    workloads = [workload for workload in WORKLOADS if not only or workload.name == only]
+    workloads = [workload for workload in WORKLOADS if not only or workload.name in only.split(",")]
     if not workloads:
         raise RuntimeError(f"ONLY: got {only!r}, expected folds, blend or wide")
 
