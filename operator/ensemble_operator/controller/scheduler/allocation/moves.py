@@ -116,7 +116,7 @@ class Mover:
         solve = warm_started(Replica(before.devices, before.running), self.snapshot.solve)
         snapshot = self.snapshot
         if dropped_cores := _list_dropped_cores(state, index):
-            # The old pod holds them until its successor is ready, so kube-scheduler would never place that on them.
+            # The old pod keeps these cores until its successor is ready, so a successor on them would stay Pending.
             snapshot = snapshot.copy()
             snapshot.free.claim(dropped_cores)
         return snapshot.try_place(request, state.siblings - Counter(before.nodes), solve)
