@@ -124,7 +124,10 @@ def test_the_rows_of_a_transform_are_analyzed(serve: Any, config: dict[str, Any]
     runtime = Runtime(serve, config, tmp_path)
     with send_traffic(runtime.url) as responses:
         runtime.propose("permuted", "heavy", PERMUTED)
-        assert runtime.decide("permuted").reason == "LowAgreement"
+        verdict = runtime.decide("permuted")
+    # The first 128 results only set the scale of their values, so the member's rows decide long before them.
+    assert (verdict.outcome, verdict.reason) == (Outcome.FAILED, "LowMemberAgreement")
+    assert "'heavy'" in verdict.message
     assert_only_first_version_served(responses)
 
 
