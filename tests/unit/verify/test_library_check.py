@@ -20,8 +20,10 @@ from sklearn.compose import make_column_transformer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import FixedThresholdClassifier
+from sklearn.neighbors import KNeighborsClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
+from threadpoolctl import threadpool_limits
 
 from ensemble_runtime.config import Combination, Member, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
@@ -122,6 +124,25 @@ def test_rounding_to_fp32_is_named(tmp_path):
         "column 'shop' is rounded to FP32"
         in check(dump(model, tmp_path), "SKLearn", write_csv(table, tmp_path), served).cause
     )
+
+
+def test_tied_neighbors_match_the_library_on_one_thread(tmp_path, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")  # otherwise scikit-learn uses at most one thread for each physical core
+    random = np.random.default_rng(0)
+    table = pd.DataFrame(random.integers(2, size=(1050, 20)), dtype=float).add_prefix("flag")
+    model = KNeighborsClassifier().fit(table[50:], random.integers(2, size=1000))
+    arguments = dump(model, tmp_path), "SKLearn", write_csv(table[:50], tmp_path)
+    with threadpool_limits(1):
+        serial = model.predict_proba(table[:50])
+
+    with threadpool_limits(2):
+        parallel_result = check(*arguments, model.predict_proba(table[:50]))
+        serial_result = check(*arguments, serial)
+        wrong_result = check(*arguments, serial[::-1])
+
+    assert is_match(parallel_result) and "one thread" not in str(parallel_result.notes)
+    assert is_match(serial_result) and "one thread" in str(serial_result.notes)
+    assert wrong_result.is_mismatch
 
 
 def test_codes_with_leading_zeros_stay_strings(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from ensemblectl.integrations.autogluon.reference import build_frame, predict_ro
 from ensemblectl.verify.commands import MemberCheck, RejectedRow, UnverifiedReason
 from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError
 from ensemblectl.verify.references.libraries.rows import read_user_rows
+from ensemblectl.verify.references.threads import compare_on_either_thread_count
 
 _CHANGED = "the manifest or the predictor has changed since the import; run `ensemblectl init` again"
 _ROUNDING = "if few rows differ, a rounding error of one stack level has crossed a split of the next; otherwise "
@@ -25,15 +27,15 @@ _ROUNDING = "if few rows differ, a rounding error of one stack level has crossed
 def check_predictor(request: PredictorCheckRequest) -> MemberCheck:
     """Return the comparison, or why there is none."""
     try:
-        return _compare_with_predictor(request)
+        predictor = load_predictor(request.predictor)
+        return compare_on_either_thread_count(partial(_compare_with_predictor, predictor, request))
     except NoReferenceError as error:
         return MemberCheck(member=request.name, reason=error.reason, cause=str(error))
     except ModelInvalidError as error:
         return MemberCheck(member=request.name, reason=UnverifiedReason.REFERENCE_FAILED, cause=str(error))
 
 
-def _compare_with_predictor(request: PredictorCheckRequest) -> MemberCheck:
-    predictor = load_predictor(request.predictor)
+def _compare_with_predictor(predictor: Any, request: PredictorCheckRequest) -> MemberCheck:
     table = build_frame(predictor, read_user_rows(request.data, request.inputs), request.inputs)
     predict = partial(predict_rows, predictor, request.model, table)
     rows = np.array(request.data.rows)

@@ -18,7 +18,8 @@ from ensemblectl.saving.errors import SaveError
 
 _MESSAGE_LINES = 12
 _CAUSES = (
-    "it may read a file's name, the process or its environment, a global that has changed since, or the order of a set"
+    "it may read a file's name, the process or its environment, a global that has changed since, or the order of a "
+    "set, or it may depend on the number of threads, as k-nearest neighbors do unless they use algorithm='ball_tree'"
 )
 
 

@@ -49,6 +49,7 @@ from ensemblectl.verify.references.libraries.rows import UserRows, make_array_ro
 from ensemblectl.verify.references.libraries.stacks import add_stacked_columns, list_member_inputs
 from ensemblectl.verify.references.libraries.tables import open_table_reference
 from ensemblectl.verify.references.photos import open_photo_reference, restore_boxes
+from ensemblectl.verify.references.threads import compare_on_either_thread_count
 
 OpenReference = Callable[[Subject, UserRows], Reference]
 ChooseReference = Callable[[Member], OpenReference | None]
@@ -177,7 +178,10 @@ class _Checker:
     def check(self, member: Member) -> MemberCheck:
         try:
             with self._cleanup:
-                return self._compare(member, self._open(member))
+                compare = partial(self._compare, member, self._open(member))
+                if member.model.format == ModelFormat.SKLEARN:
+                    return compare_on_either_thread_count(compare)
+                return compare()
         except NoReferenceError as error:
             return MemberCheck(member=member.name, cause=str(error), reason=error.reason)
 
