@@ -56,7 +56,7 @@ class PartWriter:
                 self._write_text({**{name: _to_numpy(key) for name, key in keys.items()}, **outputs})
                 return
             self._batches.append(
-                pyarrow.record_batch({name: to_arrow_array(x) for name, x in {**keys, **outputs}.items()})
+                pyarrow.RecordBatch.from_pydict({name: to_arrow_array(x) for name, x in {**keys, **outputs}.items()})
             )
             self._bytes += self._batches[-1].nbytes
             if self._bytes >= _ROW_GROUP_BYTES or len(self._batches) >= _ROW_GROUP_BATCHES:
