@@ -105,22 +105,32 @@ class Imputer:
         return np.asarray(matrix != matrix if self._is_null_nan else matrix == self._null)
 
 
+def _is_accepted(transformer: Any, features: Any) -> bool:
+    try:
+        transformer.transform(features)
+    except ValueError:
+        return False
+    return True
+
+
 class Selector:
     """Keeps the columns that a feature selector supports, which the library determines again for each batch."""
 
     def __init__(self, selector: Any) -> None:
         self._kept = selector.get_support(indices=True).tolist()
         self._has_frame_output = has_frame_output(selector)
-        self._accepts_nan = True
-        try:
-            copy_for_arrays(selector).transform(np.full((1, selector.n_features_in_), np.nan))
-        except ValueError:
-            self._accepts_nan = False
+        missing = np.full((1, selector.n_features_in_), np.nan)
+        unnamed = copy_for_arrays(selector)
+        self._accepts_nan = _is_accepted(unnamed, missing)
+        # A selector that returns DataFrames validates them in scikit-learn 1.10, but not in older releases.
+        self._accepts_any_frame = _is_accepted(unnamed.set_output(transform="pandas"), pandas.DataFrame(missing))
 
     def __call__(self, features: Any) -> Any:
         if not self._kept:
             raise UnsupportedBatchError("no feature is selected")
         if self._has_frame_output and isinstance(features, Table):
+            if not self._accepts_any_frame:
+                _require_finite(to_floats(features), accepts_nan=False)
             return features.select(self._kept)
         if sparse.issparse(features):
             _require_finite(features.data, accepts_nan=self._accepts_nan)
