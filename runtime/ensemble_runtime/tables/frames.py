@@ -216,7 +216,8 @@ def _to_default_dtype(column: FrameColumn, elements: Array) -> Any:
 def _narrow_to_integers(values: Array) -> Array:
     """Return integers if all values are integral, and otherwise floats."""
     floats = values.astype(np.float64)
-    if not (floats == np.trunc(floats)).all():
+    is_integral = np.isfinite(floats) & (floats == np.trunc(floats))
+    if not is_integral.all():
         return floats
     if (np.abs(floats) < _MAX_INT64).all():
         return values.astype(np.int64)

@@ -60,6 +60,11 @@ def test_blocks_equal_their_columns_and_encode_to_the_same_tensors():
         pd.testing.assert_frame_equal(frame, expected, obj=f"seed {seed}, after encoding")
 
 
+def test_integer_column_with_infinity_has_floats():
+    column = Column(name="rooms", type=ColumnType.INTEGER, tensor="numbers", position=0)
+    np.testing.assert_array_equal(to_pandas(column, np.array([2, np.inf])), np.array([2, np.inf]), strict=True)
+
+
 def test_function_that_modifies_its_frame_leaves_the_tensors_unchanged():
     column = Column(name="amount", type=ColumnType.FLOAT, tensor="numbers", position=0, dtype="float64")
     tensors = {"numbers": np.ones((2, 1))}
