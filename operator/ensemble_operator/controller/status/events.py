@@ -117,7 +117,8 @@ def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) 
         severe = _is_warning(condition, fewer=fewer)
         if kind not in old and not severe and (_is_healthy(condition) or condition["status"] != "False"):
             continue
-        found.append(Event("Warning" if severe else "Normal", condition["reason"], condition["message"] or kind))
+        message = condition["message"] or f"the condition {kind} is now {condition['status']}"
+        found.append(Event("Warning" if severe else "Normal", condition["reason"], message))
     return found
 
 

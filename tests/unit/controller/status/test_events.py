@@ -37,6 +37,12 @@ def changed_status(ready=0, **conditions):
     return {"readyReplicas": ready, "conditions": [changed.get(c["type"], c) for c in STARTS["conditions"]]}
 
 
+def test_finished_rollout_does_not_read_as_progressing():
+    (event,) = events_for_transitions(STARTS, changed_status(Progressing="False/Complete"))
+    assert event.reason == "Complete"
+    assert {"Progressing", "False"} <= set(event.message.split())
+
+
 def test_healthy_start_has_no_warning():
     half = changed_status(1, Ready="True/Serving", Degraded="True/FewerCopies: 1 of 2 copies serve")
     whole = changed_status(2, Ready="True/Serving", Progressing="False/Complete")
