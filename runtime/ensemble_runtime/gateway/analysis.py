@@ -76,6 +76,7 @@ class Mirror(ABC):
     def __init__(self, service: InferenceService, arena: Arena, versions: Versions, gateway: int) -> None:
         assert versions.candidate is not None and versions.analysis is not None
         self._service, self._table, self._gateway = service, arena.analysis, gateway
+        self._timers = self._table.list_timers(gateway)
         self.key = versions.analysis_key
         current, candidate = versions.current.config, versions.candidate.config
         pairs = zip(current.members, candidate.members, strict=True)
@@ -87,9 +88,9 @@ class Mirror(ABC):
         self._task = asyncio.create_task(self._run())
 
     def stop(self) -> None:
-        """Submit nothing more, and cancel the open request."""
+        """Submit nothing more, and cancel the open requests."""
         self._set_sampling(is_enabled=False)
-        self._table.slots[self._gateway] = 0
+        self._table.stop_timers(self._gateway)
         self._task.cancel()
 
     @abstractmethod
@@ -198,12 +199,13 @@ class RowMirror(Mirror):
     ) -> MirrorResult | dict[str, str]:
         """Run rows through all members. Return the result, or else the missing members with their reasons."""
         lease = await self._lease(pipeline, len(rows), shapes)
-        config, nanoseconds = pipeline.config, self._table.nanoseconds[self._gateway]
+        timer = self._timers[0]
+        config, nanoseconds = pipeline.config, self._table.nanoseconds[timer]
         done: asyncio.Queue[Outcome] = asyncio.Queue()
         try:
             for i, parts in enumerate(zip(*rows, strict=True)):
                 lease.input(i)[:] = b"".join(parts)
-            np.asarray(nanoseconds)[:], self._table.slots[self._gateway] = 0, lease.slot + 1
+            np.asarray(nanoseconds)[:], self._table.slots[timer] = 0, lease.slot + 1
             seconds = _TIMEOUT_FACTOR * pipeline.timeout
             options = RequestOptions(0, seconds, len(config.members), seconds, individually=True)
             add_stacking(pipeline).submit(lease, options, done.put_nowait)
@@ -219,7 +221,7 @@ class RowMirror(Mirror):
             in_arena = MirrorResult(combined, member_outputs, member_seconds)
             return await asyncio.to_thread(_copy_result, in_arena)
         finally:
-            self._table.slots[self._gateway] = 0
+            self._table.slots[timer] = 0
             lease.answered = False  # leaves it out of the members' agreement metrics
             pipeline.cancel(lease)
             self._service.queue.admit()

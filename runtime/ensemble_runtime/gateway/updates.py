@@ -43,7 +43,7 @@ class VersionWatcher:
         self._mirror: Mirror | None = None
         self._explainers: list[Explainer] = []
         """That of the current background is last. The others may have open requests."""
-        arena.analysis.slots[gateway] = 0  # a gateway that died may have left its mirrored request
+        arena.analysis.stop_timers(gateway)  # a gateway that died may have left its mirrored requests
         self.pipeline = self._create_pipeline(self._versions, is_first=True)
         """The pipeline of the current version."""
 

@@ -1,4 +1,4 @@
-"""The shared state of a live analysis: each gateway's mirrored request, its compute times, and the sums so far."""
+"""The shared state of a live analysis: each gateway's mirrored requests, their compute times, and the sums so far."""
 
 from __future__ import annotations
 
@@ -8,23 +8,36 @@ from collections.abc import Sequence
 from ensemble_runtime.config.analysis import AnalysisSums, pool
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
+MAX_MIRRORED_REQUESTS = 8
+"""The requests that one gateway can mirror at once."""
 _BYTES_PER_MEMBER = 160
 _BASE_BYTES = 2**20
 """Enough for all differences with the longest keys. Only the pages that are written take memory."""
 
 
 class AnalysisTable:
-    """Anonymous memory that forked processes share. A gateway mirrors one request at a time."""
+    """Anonymous memory that forked processes share. Each mirrored request has a timer, which its gateway owns."""
 
     def __init__(self, members: int, gateways: int) -> None:
         size = _BASE_BYTES + members * _BYTES_PER_MEMBER
         allocator = BumpAllocator(mmap.mmap(-1, (3 * gateways + 1) * size))
-        self.slots = allocator.words(gateways)
-        """For each gateway, the slot of its mirrored request plus one, or 0. Cells run such a request alone."""
-        self.nanoseconds = [allocator.words(members) for _ in range(gateways)]
-        """For each gateway, the time that each member has computed on that request."""
+        timers = gateways * MAX_MIRRORED_REQUESTS
+        self.slots = allocator.words(timers)
+        """For each timer, the slot of its mirrored request plus one, or 0. Cells run such a request alone."""
+        self.nanoseconds = [allocator.words(members) for _ in range(timers)]
+        """For each timer, the time that each member has computed on that request."""
         self._writes = allocator.words(gateways)
         self._sums = [[SharedText(allocator.bytes(size)) for _ in range(2)] for _ in range(gateways)]
+
+    def list_timers(self, gateway: int) -> range:
+        """Return a gateway's indices of `slots` and `nanoseconds`."""
+        first = gateway * MAX_MIRRORED_REQUESTS
+        return range(first, first + MAX_MIRRORED_REQUESTS)
+
+    def stop_timers(self, gateway: int) -> None:
+        """Record that a gateway mirrors no request."""
+        for timer in self.list_timers(gateway):
+            self.slots[timer] = 0
 
     def count_batch(self, slots: Sequence[int]) -> int:
         """Return how many leading entries can form a batch in which no mirrored request has company."""
@@ -33,10 +46,10 @@ class AnalysisTable:
 
     def record_time(self, slot: int, members: Sequence[int], nanoseconds: int) -> None:
         """Record the compute time of each of these members, if the request is a mirrored one."""
-        for gateway, mirrored in enumerate(self.slots):
+        for timer, mirrored in enumerate(self.slots):
             if mirrored == slot + 1:
                 for member in members:
-                    self.nanoseconds[gateway][member] = nanoseconds
+                    self.nanoseconds[timer][member] = nanoseconds
 
     def add(self, gateway: int, key: str, sums: AnalysisSums) -> None:
         """Add to a gateway's sums of the analysis `key`. Two buffers alternate, so that no reader sees half a write."""

@@ -132,6 +132,20 @@ def test_the_rows_of_a_transform_are_analyzed(serve: Any, config: dict[str, Any]
 
 
 @pytest.mark.slow
+def test_concurrent_items_are_compared_with_their_own_rows(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
+    config |= {"combination": {"rule": "WeightedMean"}, "transforms": [declare("Repeat")]}
+    runtime = Runtime(serve, config, tmp_path)
+    with send_traffic(runtime.url) as responses:
+        runtime.propose("almost-equal", "heavy", 1.00001 * MATRIX)
+        runtime.server.until(lambda: runtime.read_sums("almost-equal").rows.total >= 16)
+    sums = runtime.read_sums("almost-equal")
+    assert sums.rows.passed == sums.rows.total
+    assert sums.members["heavy"].passed == sums.members["heavy"].total >= sums.rows.total
+    assert sums.timings.total > 0
+    assert_only_first_version_served(responses)
+
+
+@pytest.mark.slow
 def test_cascade_is_analyzed_without_counting_mirrored_rows(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
     cascade = {"agreement": 0.9, "stages": [["light"]], "thresholds": [0.3], "audit": 0}
     runtime = Runtime(serve, config | {"combination": {"rule": "WeightedMean", "cascade": cascade}}, tmp_path)

@@ -17,6 +17,18 @@ def test_mirrored_request_gets_a_batch_of_its_own(slots: list[int], count: int) 
     assert table.count_batch(slots) == count
 
 
+def test_each_mirrored_request_has_its_own_times_until_its_gateway_stops() -> None:
+    table = AnalysisTable(MAX_MEMBERS, gateways=2)
+    timers = [*table.list_timers(0), *table.list_timers(1)]
+    for slot, timer in enumerate(timers):
+        table.slots[timer] = slot + 1
+        table.record_time(slot, [1], 100 + slot)
+    assert [table.nanoseconds[timer][1] - 100 for timer in timers] == list(range(len(timers)))
+
+    table.stop_timers(0)
+    assert table.count_batch(range(len(timers))) == len(timers) // 2
+
+
 def test_sums_of_all_gateways_are_added_for_one_analysis_only() -> None:
     table, share = AnalysisTable(MAX_MEMBERS, gateways=2), Share(total=10**15, passed=10**15)
     sums = AnalysisSums(rows=Share(total=3, passed=1), members={f"{i:063}": share for i in range(MAX_MEMBERS)})

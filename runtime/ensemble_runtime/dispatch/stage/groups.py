@@ -85,7 +85,7 @@ class RecordGrouper:
         jobs = self._queue.list_jobs()
         records = _count_unstarted(jobs)
         collector = self._collector
-        # An analysis sends one record at a time, and pauses for a multiple of the time that this has taken.
+        # An analysis pauses for a multiple of the time that its records have taken.
         is_urgent = any(job.options.priority or job.options.is_background for job in jobs)
         if collector is None or is_urgent:
             return math.ceil(records / available_workers)

@@ -96,6 +96,13 @@ class TransformStage:
                 return True
         return False
 
+    def count_client_items(self) -> int:
+        """Return the items of the clients' requests that have no outcome yet."""
+        items = 0
+        for scheduler in self.schedulers:
+            items += sum(job.lease.rows for job in scheduler.jobs.values() if not job.options.is_background)
+        return items
+
     def lease(
         self, items: int, shapes: InputShapes, sizes: Sequence[int] = (), records: Sequence[bytes] = ()
     ) -> ItemLease:

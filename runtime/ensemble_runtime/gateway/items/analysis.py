@@ -2,12 +2,16 @@
 
 Only requests that have succeeded are copied, so a client's bad item neither counts nor crashes a worker again. The
 copies are `is_background`, so no response, request metric or prediction log includes them.
+
+Without batched transforms, each item is a request of its own, so that both versions give the members the same rows.
+Such a request mostly waits in queues, so several of them run at once, as a round.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 import time
 import zlib
@@ -33,7 +37,7 @@ from ensemble_runtime.evaluation.live_agreement import MirrorResult
 from ensemble_runtime.evaluation.result_agreement import read_result
 from ensemble_runtime.gateway.analysis import MAX_BYTES, MAX_ROWS, MIN_PAUSE_SECONDS, Mirror, time_versions
 from ensemble_runtime.gateway.service import InferenceService
-from ensemble_runtime.shm.analysis_table import AnalysisTable
+from ensemble_runtime.shm.analysis_table import MAX_MIRRORED_REQUESTS, AnalysisTable
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.transforms.chain import count_rows
@@ -41,6 +45,8 @@ from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_
 
 _PAUSE_FACTOR = 2
 """The pause after a comparison, as a multiple of its duration. That includes the time in queues, so load extends it."""
+_MAX_ROUND_SECONDS = 1.0
+"""A round runs each version twice, so a client's request waits behind about a quarter of it."""
 _OTHER_KEYS = "other keys"
 """Stands for the keys of a result that no output declares, which may be a client's values."""
 _TRANSFORM_ERRORS = (Verdict.BAD_ITEM, Verdict.ITEM_TOO_LARGE, Verdict.TRANSFORM_FAILED)
@@ -60,6 +66,18 @@ def needs_whole_requests(versions: Versions) -> bool:
         return True
     returns_files = any(spec.is_file for spec in config.request_signature.outputs)
     return any(transform.runs_code for transform in options) and not returns_files
+
+
+def count_round_requests(client_items: int, request_seconds: float, timeout_seconds: float) -> int:
+    """Return how many requests the next round mirrors at once.
+
+    Args:
+        client_items: The items that clients have in flight. The copies never outnumber them.
+        request_seconds: The duration of the last round, divided by its requests.
+        timeout_seconds: The timeout of the clients' requests.
+    """
+    round_seconds = min(_MAX_ROUND_SECONDS, timeout_seconds / 2)
+    return max(1, min(MAX_MIRRORED_REQUESTS, client_items, int(round_seconds / request_seconds)))
 
 
 def _hash_item(item: Item) -> int:
@@ -90,10 +108,10 @@ def _parse_whole_result(whole: WholeResult, specs: Sequence[ItemSpec]) -> dict[s
 class _FirstRows:
     """Records the members' times and outputs for the first rows of a mirrored request; see `leases.RowObserver`."""
 
-    def __init__(self, config: RuntimeConfig, table: AnalysisTable, gateway: int) -> None:
+    def __init__(self, config: RuntimeConfig, table: AnalysisTable, timer: int) -> None:
         self._config = config
         self._table = table
-        self._gateway = gateway
+        self._timer = timer
         self._rows: RowLease | None = None
         self.seconds: dict[str, float] = {}
         self.outputs: dict[str, Outputs] = {}
@@ -101,16 +119,16 @@ class _FirstRows:
     def record_submission(self, rows: RowLease) -> None:
         if self._rows is None:
             self._rows = rows
-            np.asarray(self._table.nanoseconds[self._gateway])[:] = 0
-            self._table.slots[self._gateway] = rows.slot + 1
+            np.asarray(self._table.nanoseconds[self._timer])[:] = 0
+            self._table.slots[self._timer] = rows.slot + 1
 
     def record_outputs(self, rows: RowLease, *, has_all_members: bool) -> None:
         if rows is not self._rows:
             return
-        self._table.slots[self._gateway] = 0
+        self._table.slots[self._timer] = 0
         for index in self._config.combined_members:
             name = self._config.members[index].name
-            self.seconds[name] = self._table.nanoseconds[self._gateway][index] / 1e9
+            self.seconds[name] = self._table.nanoseconds[self._timer][index] / 1e9
             if has_all_members:
                 self._copy_outputs(rows, name)
 
@@ -146,6 +164,9 @@ class ItemMirror(Mirror):
         self._items: list[Item] = []
         self._held_bytes = 0
         """The size of the requests to whose memory `_items` refer."""
+        self._client_items = 0
+        """The most items that clients have had in flight while `_items` were sampled."""
+        self._request_seconds = math.inf
 
     def _set_sampling(self, *, is_enabled: bool) -> None:
         self._stage.on_answered = self._sample if is_enabled else None
@@ -158,23 +179,45 @@ class ItemMirror(Mirror):
         count = min(lease.rows, MAX_ROWS - len(self._items))
         self._items += map(lease.view_item, random.sample(range(lease.rows), count))
         self._held_bytes += lease.size
+        self._client_items = max(self._client_items, lease.rows + self._stage.count_client_items())
         self._has_rows.set()
 
     async def _analyze_sample(self) -> None:
-        items = self._items
+        size = self._batch_items
+        requests = [self._items[first : first + size] for first in range(0, len(self._items), size)]
+        client_items = self._client_items if size == 1 else 1
+        timeout_seconds = self._pipelines[0].config.serving.timeout_ms / 1000
         self._items = []
         self._held_bytes = 0
-        for first in range(0, len(items), self._batch_items):
+        self._client_items = 0
+        while requests and not self._has_failed():
+            count = min(len(requests), count_round_requests(client_items, self._request_seconds, timeout_seconds))
             started = time.perf_counter()
-            await self._analyze(items[first : first + self._batch_items])
-            if self._has_failed():
-                return
-            await asyncio.sleep(max(MIN_PAUSE_SECONDS, _PAUSE_FACTOR * (time.perf_counter() - started)))
+            await self._analyze_round(requests[:count])
+            seconds = time.perf_counter() - started
+            del requests[:count]
+            self._request_seconds = seconds / count
+            await asyncio.sleep(max(MIN_PAUSE_SECONDS, _PAUSE_FACTOR * seconds))
 
-    async def _analyze(self, items: Sequence[Item], *, is_retry: bool = False) -> None:
-        current, candidate = await time_versions(
-            [partial(self._predict, pipeline, items) for pipeline in self._pipelines]
-        )
+    async def _analyze_round(self, requests: Sequence[Sequence[Item]], *, is_retry: bool = False) -> None:
+        results = await asyncio.gather(*map(self._run_versions, requests, self._timers))
+        for items, (current, candidate) in zip(requests, results, strict=True):
+            await self._compare(items, current, candidate, is_retry=is_retry)
+            if isinstance(candidate, Outcome) and self._has_failed():
+                return
+
+    async def _run_versions(self, items: Sequence[Item], timer: int) -> list[MirrorResult | Outcome]:
+        runs = [partial(self._predict, pipeline, items, timer) for pipeline in self._pipelines]
+        return await time_versions(runs)
+
+    async def _compare(
+        self,
+        items: Sequence[Item],
+        current: MirrorResult | Outcome,
+        candidate: MirrorResult | Outcome,
+        *,
+        is_retry: bool,
+    ) -> None:
         if isinstance(current, Outcome):
             return
         if isinstance(candidate, MirrorResult):
@@ -186,7 +229,7 @@ class ItemMirror(Mirror):
         elif is_retry:
             self._fail(len(items), "it exceeded timeoutMs twice")
         else:  # a burst of requests may have caused it
-            await self._analyze(items, is_retry=True)
+            await self._analyze_round([items], is_retry=True)
 
     async def _lease(self, items: Sequence[Item]) -> ItemLease:
         """Wait for capacity that no client's request is waiting for."""
@@ -197,10 +240,10 @@ class ItemMirror(Mirror):
                     return self._stage.lease(len(items), items[0].shapes, sizes)
             await asyncio.sleep(MIN_PAUSE_SECONDS)
 
-    async def _predict(self, pipeline: ItemPipeline, items: Sequence[Item]) -> MirrorResult | Outcome:
+    async def _predict(self, pipeline: ItemPipeline, items: Sequence[Item], timer: int) -> MirrorResult | Outcome:
         """Run items through all steps of a version. Return the result, or else the failure."""
         config = pipeline.config
-        first_rows = _FirstRows(config, self._table, self._gateway)
+        first_rows = _FirstRows(config, self._table, timer)
         members = len(config.combined_members)
         options = RequestOptions(min_members=members, individually=self._keeps_outputs, is_background=True)
         done: asyncio.Queue[Outcome] = asyncio.Queue()
@@ -212,7 +255,7 @@ class ItemMirror(Mirror):
             pipeline.submit(lease, options, done.put_nowait)
             outcome = await done.get()
         finally:
-            self._table.slots[self._gateway] = 0
+            self._table.slots[timer] = 0
             pipeline.release(lease)
         if outcome.verdict is not Verdict.COMPLETE:
             return outcome
