@@ -17,6 +17,7 @@ import pytest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Verdict, judge
 from ensemble_runtime.config.updates import Update, UpdateState, Version
+from ensemble_runtime.evaluation.result_agreement import SCALE_ROWS
 from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
 from support.sample_transforms import declare
 
@@ -135,13 +136,17 @@ def test_the_rows_of_a_transform_are_analyzed(serve: Any, config: dict[str, Any]
 def test_concurrent_items_are_compared_with_their_own_rows(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
     config |= {"combination": {"rule": "WeightedMean"}, "transforms": [declare("Repeat")]}
     runtime = Runtime(serve, config, tmp_path)
-    with send_traffic(runtime.url) as responses:
-        runtime.propose("almost-equal", "heavy", 1.00001 * MATRIX)
-        runtime.server.until(lambda: runtime.read_sums("almost-equal").rows.total >= 16)
+    runtime.propose("almost-equal", "heavy", 1.00001 * MATRIX)
+    runtime.server.until(lambda: runtime.read_statistics()["update"].get("phase") == "Ready")
+    responses = []
+    for rows in ROWS[:160].reshape(5, 32, 4):
+        responses.append((rows, *infer(runtime.url, rows)))
+        # A timing covers 16 items.
+        runtime.server.until(lambda: runtime.read_sums("almost-equal").timings.total == 2 * len(responses))
+
     sums = runtime.read_sums("almost-equal")
-    assert sums.rows.passed == sums.rows.total
-    assert sums.members["heavy"].passed == sums.members["heavy"].total >= sums.rows.total
-    assert sums.timings.total > 0
+    assert sums.rows.passed == sums.rows.total == 160 - SCALE_ROWS
+    assert sums.members["heavy"].passed == sums.members["heavy"].total == 160
     assert_only_first_version_served(responses)
 
 
