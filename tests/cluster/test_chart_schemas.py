@@ -54,9 +54,12 @@ def checked(kubeconform: Path, schemas: Path, objects: list[dict[str, Any]]) -> 
     return subprocess.run(command, input=text, capture_output=True, text=True, timeout=60)
 
 
-@pytest.mark.parametrize("values", VALUES)
-def test_every_object_matches_its_schema(helm: Helm, kubeconform: Path, schemas: Path, values: dict[str, Any]) -> None:
-    result = checked(kubeconform, schemas, helm.template(values))
+def test_every_object_matches_its_schema(helm: Helm, kubeconform: Path, schemas: Path) -> None:
+    # Each run of kubeconform compiles the schemas again, and most values leave most objects unchanged.
+    objects: list[dict[str, Any]] = []
+    for case in VALUES:
+        objects += [rendered for rendered in helm.template(*case.values) if rendered not in objects]
+    result = checked(kubeconform, schemas, objects)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
