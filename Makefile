@@ -390,7 +390,7 @@ $(BIN)/python:
 
 # Compiling every module is slow, and the demo imports few.
 $(DEMO_READY): pyproject.toml requirements/demo.lock | $(BIN)/python
-	$(INSTALL) --no-compile --require-hashes --requirement requirements/demo.lock
+	$(INSTALL) --no-compile --no-deps --require-hashes --requirement requirements/demo.lock
 	$(INSTALL) --no-build-isolation --no-deps --editable .
 	@touch $@
 
@@ -401,7 +401,7 @@ $(TORCH_READY): $(DEMO_READY)
 # pip installs only uv, in the version and with the hashes of the lock file.
 $(BIN)/uv: | $(BIN)/python
 	awk '/^[a-z]/ {keep = /^uv==/} keep' requirements/dev.lock >$(VENV)/uv.lock
-	$(INSTALL) --quiet --require-hashes --requirement $(VENV)/uv.lock
+	$(INSTALL) --quiet --no-deps --require-hashes --requirement $(VENV)/uv.lock
 
 $(DEV_READY): pyproject.toml requirements/dev.lock | $(BIN)/uv
 	@echo "Installing the development tools and libraries, torch among them, into $(VENV)"

@@ -12,11 +12,12 @@ WORKDIR /src
 COPY operator/ensemblectl/push/images/data/with-mirrors.sh /src/
 COPY requirements requirements
 # Two environments: one with pip that builds and installs, and the one that goes into the image.
+# A lock file is complete. If pip 23 resolved it again, a new release of a dependency with extras would fail the build.
 RUN --mount=type=secret,id=PIP_INDEX_URL \
     python3 -m venv /opt/builder \
- && bash /src/with-mirrors.sh /opt/builder/bin/pip install --require-hashes --requirement requirements/build.lock \
+ && bash /src/with-mirrors.sh /opt/builder/bin/pip install --no-deps --require-hashes --requirement requirements/build.lock \
  && python3 -m venv --without-pip /opt/ensembles
-ENV INSTALL="/opt/builder/bin/pip --python /opt/ensembles/bin/python install --require-hashes --requirement"
+ENV INSTALL="/opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-deps --require-hashes --requirement"
 RUN --mount=type=secret,id=PIP_INDEX_URL bash /src/with-mirrors.sh ${INSTALL} requirements/operator.lock
 COPY . .
 RUN /opt/builder/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /wheels . \

@@ -46,7 +46,7 @@ jobs:
         id: registry
         run: echo "name=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_OUTPUT"
       - name: Install the release tools, which need no torch
-        run: pip install --require-hashes --requirement requirements/release.lock
+        run: pip install --no-deps --require-hashes --requirement requirements/release.lock
       - name: Build
         env:
           REGISTRY: ${{ steps.registry.outputs.name }}

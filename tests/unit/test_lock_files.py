@@ -77,6 +77,17 @@ def test_every_pin_has_a_hash_and_no_file_names_an_index(lock: Path) -> None:
     assert blocks and all("--hash=sha256:" in block for block in blocks)
 
 
+@pytest.mark.parametrize(
+    "file", ["operator/Dockerfile", "runtime/Dockerfile", "Makefile", ".github/workflows/release.yml"]
+)
+def test_pip_does_not_resolve_a_lock_file_again(file: str) -> None:
+    """For `PyJWT[crypto]`, pip 23 selects the newest release instead of the pinned one, and then rejects it."""
+    lines = (ROOT / file).read_text().splitlines()
+    pip_commands = [line for line in lines if "--require-hashes" in line and "UV_INSTALL" not in line]
+    assert pip_commands
+    assert [command for command in pip_commands if "--no-deps" not in command] == []
+
+
 def test_full_image_with_torch_index_lacks_only_gpu_packages(tmp_path: Path) -> None:
     """Runs the Dockerfile's installation step, with a pip that prints what it would install."""
     dockerfile = (ROOT / "runtime" / "Dockerfile").read_text().replace("\\\n", "")
