@@ -20,6 +20,7 @@ import psutil
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
+from support.pipeline_models import write_onnx_models
 
 DRIVER = Path(__file__).with_name("driver.py")
 PATIENCE = 180.0
@@ -216,8 +217,9 @@ def simulated_fixture() -> Callable[..., RuntimeConfig]:
 
 @pytest.fixture(scope="session")
 def model_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of the models that models.py writes."""
+    """The folder of the models that models.py and `write_onnx_models` write."""
     folder = tmp_path_factory.mktemp("models")
+    write_onnx_models(folder)
     script = Path(__file__).with_name("models.py")
     subprocess.run([sys.executable, "-W", "ignore", str(script), str(folder)], check=True, timeout=100)
     return folder
@@ -225,10 +227,15 @@ def model_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def on_cores(model_files: Path) -> Callable[..., RuntimeConfig]:
-    """on_cores({"a": {"file": "moody", ...}, ...}, **changes) spreads TorchScript members over the cores."""
+    """on_cores({"a": {"file": "moody", ...}, ...}, **changes) spreads members over the cores.
+
+    A file is TorchScript, unless its name ends with `.onnx`.
+    """
 
     def configure(members: dict[str, dict[str, Any]], stacking: str | None = None, **changes: Any) -> RuntimeConfig:
         def source(name: str) -> dict[str, Any]:
+            if name.endswith(".onnx"):
+                return {"uri": (model_files / name).as_uri(), "format": "ONNX"}
             return {"uri": (model_files / f"{name}.pt").as_uri(), "format": "TorchScript"}
 
         cores = sorted(os.sched_getaffinity(0))

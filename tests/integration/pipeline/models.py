@@ -95,17 +95,6 @@ class Stacked(nn.Module):
         return torch.where((members[:, :1] == -6.0), torch.full_like(y, float("nan")), y)
 
 
-class Scaled(nn.Module):
-    """A row of any length, scaled."""
-
-    def __init__(self, scale: float) -> None:
-        super().__init__()
-        self.scale = scale
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x * self.scale
-
-
 class Shortened(nn.Module):
     """A row of any length, without its last element if the first is negative."""
 
@@ -138,8 +127,6 @@ MODELS = {
     "failing": Failing(),
     "steady": Steady(),
     "stacked": Stacked(),
-    "double": Scaled(2.0),
-    "triple": Scaled(3.0),
     "shortened": Shortened(),
     "whimsical": Whimsical(),
     "broken": Broken(),

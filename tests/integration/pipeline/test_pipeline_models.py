@@ -76,7 +76,7 @@ async def faulty_members(client: Any) -> None:
 
 
 def test_faulty_member_fails_only_triggering_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}, "steady": {"file": "steady"}}
+    members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}, "steady": {"file": "steady.onnx"}}
     run(on_cores(members, serving={"memberTimeoutMs": 1500, "timeoutMs": 120_000}), "faulty_members")
 
 
@@ -104,7 +104,7 @@ async def faulty_stack(client: Any) -> None:
 def test_faulty_stacking_model_fails_only_triggering_requests(
     run: Callable[..., Any], on_cores: Callable[..., Any]
 ) -> None:
-    members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}}
+    members = {"moody": {"file": "moody"}, "shifted": {"file": "plus-three.onnx"}}
     run(on_cores(members, stacking="stacked", serving={"memberTimeoutMs": 2000}), "faulty_stack")
 
 
@@ -127,7 +127,7 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
     assert all(hashlib.sha256(content).hexdigest() in health.reason for content in (right, other))
     if role != "combiner":
         assert health.reason.startswith(f"no worker is ready for {role} (model {file}: ")
-        late = await client.advance_after("spoiler", 2, client.ask(values, timeout=1))
+        late = await client.advance_after("shifted", 2, client.ask(values, timeout=1))
         assert list(late.outcome.missing) == [role]
     await client.until(lambda: not client.batcher.health().live)
     overwrite(file, right)
@@ -136,7 +136,7 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
 
 
 @pytest.mark.parametrize(
-    ("role", "name", "other"), [("steady", "steady", "spoiler"), ("combiner", "stacked", "steady")], ids=str
+    ("role", "name", "other"), [("steady", "steady", "plus-three"), ("combiner", "stacked", "steady")], ids=str
 )
 @pytest.mark.extended
 def test_model_overwritten_while_serving_is_not_loaded(
@@ -148,17 +148,17 @@ def test_model_overwritten_while_serving_is_not_loaded(
     name: str,
     other: str,
 ) -> None:
-    theirs, own = model_files / f"{name}.pt", tmp_path / "model.pt"
+    theirs, own = model_files / f"{name}.onnx", tmp_path / "model.onnx"
     own.write_bytes(theirs.read_bytes())
-    stacking = "stacked" if role == "combiner" else None
-    config = on_cores({"steady": {"file": "steady"}, "spoiler": {"file": "spoiler"}}, stacking)
+    stacking = "stacked.onnx" if role == "combiner" else None
+    config = on_cores({"steady": {"file": "steady.onnx"}, "shifted": {"file": "plus-three.onnx"}}, stacking)
     config = config.model_validate_json(config.model_dump_json(by_alias=True).replace(theirs.as_uri(), own.as_uri()))
-    run(config, "overwritten", role, own, own.read_bytes(), (model_files / f"{other}.pt").read_bytes())
+    run(config, "overwritten", role, own, own.read_bytes(), (model_files / f"{other}.onnx").read_bytes())
 
 
 async def scheduling(client: Any) -> None:
     def policy() -> int:
-        return os.sched_getscheduler(client.pid("moody"))
+        return os.sched_getscheduler(client.pid("steady"))
 
     row = np.ones((1, 4), "f4")
     while policy() != os.SCHED_BATCH:
@@ -169,7 +169,7 @@ async def scheduling(client: Any) -> None:
 
 @pytest.mark.extended
 def test_workers_use_sched_batch_under_load(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    run(on_cores({"moody": {"file": "moody"}}), "scheduling")
+    run(on_cores({"steady": {"file": "steady.onnx"}}), "scheduling")
 
 
 async def any_length(client: Any) -> None:
@@ -208,7 +208,7 @@ async def beside_a_shadow(client: Any) -> None:
 
 
 def test_shadow_is_compared_with_ensemble_output(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    members = {"moody": {"file": "moody"}, "shadow": {"file": "spoiler", "shadow": True}}
+    members = {"moody": {"file": "moody"}, "shadow": {"file": "plus-three.onnx", "shadow": True}}
     run(on_cores(members), "beside_a_shadow")
 
 
@@ -218,11 +218,11 @@ async def sampled_agreement(client: Any) -> None:
         await client.ask(rows_with_fault(client, None, rows))
     await client.settled()
     found = {one.name: (one.rows, one.distance_sum) for one in client.batcher.health().members}
-    assert found == {name: (3, pytest.approx(3 * 1.5, rel=1e-5)) for name in ("moody", "spoiler")}
+    assert found == {name: (3, pytest.approx(3 * 1.5, rel=1e-5)) for name in ("steady", "plus-three")}
 
 
 def test_members_are_compared_on_sampled_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    run(on_cores({name: {"file": name} for name in ("moody", "spoiler")}), "sampled_agreement")
+    run(on_cores({name: {"file": f"{name}.onnx"} for name in ("steady", "plus-three")}), "sampled_agreement")
 
 
 async def segments_that_differ(client: Any) -> None:
@@ -249,9 +249,9 @@ def test_rows_of_any_length(run: Callable[..., Any], on_cores: Callable[..., Any
     tensor = {"datatype": "FP32", "shape": [-1], "maxLength": 8}
     members = {
         "shortened": {"file": "shortened"},
-        "double": {"file": "double"},
-        "triple": {"file": "triple"},
-        "shadow": {"file": "triple", "shadow": True},
+        "double": {"file": "double.onnx"},
+        "triple": {"file": "triple.onnx"},
+        "shadow": {"file": "triple.onnx", "shadow": True},
     }
     config = on_cores(members, inputs=[{"name": "x", **tensor}], outputs=[{"name": "y", **tensor}])
     run(config, "any_length")
@@ -273,7 +273,7 @@ async def logits_and_disagreement(client: Any) -> None:
 
 def test_logits_and_disagreement(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     config = on_cores(
-        {"double": {"file": "double"}, "triple": {"file": "triple"}},
+        {"double": {"file": "double.onnx"}, "triple": {"file": "triple.onnx"}},
         inputs=[{"name": "x", "datatype": "FP32", "shape": [3]}],
         combination={"rule": "Mean", "predictions": "Logits"},
     )

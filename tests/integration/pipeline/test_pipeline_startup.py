@@ -67,22 +67,22 @@ def test_wrong_digest(refused: Callable[..., Any], on_cores: Callable[..., Any],
 @pytest.mark.parametrize("role", ["member", pytest.param("stacking model", marks=pytest.mark.slow)])
 def test_corrupt_model(refused: Callable[..., Any], on_cores: Callable[..., Any], role: str) -> None:
     if role == "member":
-        code, message = refused(on_cores({"sound": {"file": "steady"}, "broken": {"file": "corrupt"}}))
+        code, message = refused(on_cores({"sound": {"file": "steady.onnx"}, "broken": {"file": "corrupt"}}))
         assert message.startswith("member 'broken': ")
     else:
-        code, message = refused(on_cores({"sound": {"file": "steady"}}, stacking="corrupt"))
+        code, message = refused(on_cores({"sound": {"file": "steady.onnx"}}, stacking="corrupt"))
         assert "stacking" in message
     assert code == 68
 
 
 def test_outputs_that_differ_from_the_configuration(refused: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    code, message = refused(on_cores({"sound": {"file": "steady"}, "broken": {"file": "broken"}}))
+    code, message = refused(on_cores({"sound": {"file": "steady.onnx"}, "broken": {"file": "broken"}}))
     assert code == 68
     assert message.startswith("member 'broken': output 'y' has shape [1, 2], expected [1, 3]")
 
 
 def test_unavailable_core(refused: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    config = on_cores({"a": {"file": "steady"}})
+    config = on_cores({"a": {"file": "steady.onnx"}})
     (device,) = config.model_dump(by_alias=True)["devices"]
     absent = max(os.sched_getaffinity(0)) + 1000
     code, message = refused(changed(config, devices=[{**device, "cores": [absent]}]))
