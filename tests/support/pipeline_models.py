@@ -1,4 +1,4 @@
-"""Writes the models that inject no fault. They are ONNX, so that their processes need not import torch."""
+"""Writes the pipeline tests' models that inject no fault. They are ONNX, so their processes do not import torch."""
 
 from __future__ import annotations
 

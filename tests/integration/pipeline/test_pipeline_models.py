@@ -208,7 +208,8 @@ async def beside_a_shadow(client: Any) -> None:
 
 
 def test_shadow_is_compared_with_ensemble_output(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    members = {"moody": {"file": "moody"}, "shadow": {"file": "plus-three.onnx", "shadow": True}}
+    """The shadow overwrites its input, which must not change the serving member's output."""
+    members = {"moody": {"file": "moody"}, "shadow": {"file": "spoiler", "shadow": True}}
     run(on_cores(members), "beside_a_shadow")
 
 
