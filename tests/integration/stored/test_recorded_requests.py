@@ -1,6 +1,7 @@
-"""The folders that `save` wrote in release 0.7.0 give the responses that its server gave.
+"""The folders that `save` wrote in releases 0.7.0 and 0.8.0 give the responses that their servers gave.
 
-There is a folder for each mode of `save`. `train.py` and `record.py` beside them show how they were written.
+Release 0.7.0 has a folder for each mode of `save`, and 0.8.0 has one for each way to run `predict`. `train.py` and
+`record.py` beside them show how they were written.
 """
 
 from __future__ import annotations
@@ -20,11 +21,16 @@ from ensemblectl.verify.saved import read_saved_results
 from support.fixed_profiles import pin_plan
 from support.main_job import Workspace
 
-SAVED = Path(__file__).parents[2] / "unit" / "stored" / "91e13555" / "saved"
-FOLDERS = ("postprocess", "json", "unbatched", "tensors", "fallbacks", "single-rows", "no-functions", "eager")
+STORED = Path(__file__).parents[2] / "unit" / "stored"
+RELEASE_7 = ("postprocess", "json", "unbatched", "tensors", "fallbacks", "single-rows", "no-functions", "eager")
+RELEASE_8 = ("planned", "loop", "original", "whole", "batched", "list-of-one")
+FOLDERS = [
+    *(pytest.param(STORED / "91e13555" / "saved" / name, id=f"0.7.0-{name}") for name in RELEASE_7),
+    *(pytest.param(STORED / "72232c88" / "saved" / name, id=f"0.8.0-{name}") for name in RELEASE_8),
+]
 
 pytestmark = [
-    pytest.mark.parametrize("name", FOLDERS),
+    pytest.mark.parametrize("saved", FOLDERS),
     pytest.mark.skipif(
         sys.version_info[:2] != (3, 11) and os.environ.get("CI") != "true",
         reason="pickled functions load only on the version of Python that saved them",
@@ -33,8 +39,8 @@ pytestmark = [
 
 
 @pytest.fixture
-def workspace(name: str, tmp_path: Path) -> Workspace:
-    folder = shutil.copytree(SAVED / name, tmp_path / name)
+def workspace(saved: Path, tmp_path: Path) -> Workspace:
+    folder = shutil.copytree(saved, tmp_path / saved.name)
     pin_plan(folder / "ensemble.yaml", batch_size=8)
     return Workspace(Path(sys.executable).with_name("ensemblectl"), folder)
 
@@ -67,12 +73,13 @@ def test_recorded_requests_get_the_recorded_responses(workspace: Workspace) -> N
             response = urllib3.request(
                 "POST", url + exchange["path"], body=exchange["body"], headers=headers, timeout=60
             )
+            assert response.status == 200, response.data
             assert response.json() == allow_rounding(exchange["response"]), exchange["body"]
 
 
-def test_stored_results_still_apply(name: str) -> None:
+def test_stored_results_still_apply(saved: Path) -> None:
     """A server ignores results whose digest has changed, so the folder would serve unverified."""
-    results = read_saved_results(read_manifest(SAVED / name / "ensemble.yaml").ensemble.spec)
+    results = read_saved_results(read_manifest(saved / "ensemble.yaml").ensemble.spec)
     assert results is not None and results.is_current
 
 

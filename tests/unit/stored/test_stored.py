@@ -28,6 +28,7 @@ A, B = "a" * 64, "b" * 64
 MIB = 2**20
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/edition.json"))
 RELEASE_7_MANIFESTS = list(json.loads((Path(__file__).parent / "91e13555" / "hashes.json").read_text()))
+RELEASE_8_MANIFESTS = list(json.loads((Path(__file__).parent / "72232c88" / "hashes.json").read_text()))
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -168,6 +169,7 @@ def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
         ("f7ceee30", "saved/rule/ensemble.yaml"),
         ("f7ceee30", "saved/python-member/ensemble.yaml"),
         *(("91e13555", manifest) for manifest in RELEASE_7_MANIFESTS),
+        *(("72232c88", manifest) for manifest in RELEASE_8_MANIFESTS),
     ],
 )
 def test_upgrade_changes_no_hash_of_a_generated_manifest(commit: str, manifest: str) -> None:
