@@ -141,6 +141,7 @@ def test_upgrade_and_downgrade_restart_no_pod(space: Space, sources: Sources, mo
 @pytest.mark.parametrize(
     "release",
     [
+        "72232c88",
         "91e13555",
         "f7ceee30",
         "5f9acb54",

@@ -22,6 +22,7 @@ from support.releases import (
     RELEASE_4,
     RELEASE_5,
     RELEASE_6,
+    RELEASE_7,
     ROOT,
     extract_release,
     read_upgrade_command,
@@ -75,7 +76,9 @@ class Installation:
             operator.program.kill(signal.SIGTERM)
 
 
-@pytest.fixture(params=[PREVIOUS_RELEASE, RELEASE_6, RELEASE_5, pytest.param(RELEASE_4, marks=pytest.mark.slow)])
+@pytest.fixture(
+    params=[PREVIOUS_RELEASE, RELEASE_7, RELEASE_6, RELEASE_5, pytest.param(RELEASE_4, marks=pytest.mark.slow)]
+)
 def installation(
     request: pytest.FixtureRequest,
     kwok: Kwok,

@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS_RELEASE = "91e13555"
-PREVIOUS_VERSION = "0.7.0"
+PREVIOUS_RELEASE = "72232c88"
+PREVIOUS_VERSION = "0.8.0"
+RELEASE_7 = "91e13555"
+"""It had the version 0.7.0."""
 RELEASE_6 = "f7ceee30"
 """It had the version 0.6.0."""
 RELEASE_5 = "5f9acb54"

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 
-CURRENT_RELEASE = 8
+CURRENT_RELEASE = 9
 UNRECORDED_RELEASE = 4
 """The last release whose operator did not record runtimes."""
 RUNTIME_TOO_OLD = "RuntimeTooOld"

@@ -24,12 +24,12 @@ from ensemble_operator.manifests.transform_profiling import build_transform_prof
 from ensemble_runtime.config import Partition, RuntimeConfig
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
-from support.releases import PREVIOUS_RELEASE, RELEASE_4, RELEASE_5, RELEASE_6, ROOT, extract_release
+from support.releases import PREVIOUS_RELEASE, RELEASE_4, RELEASE_5, RELEASE_6, RELEASE_7, ROOT, extract_release
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
-COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
+COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, 7: RELEASE_7, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
 OPERATOR_FIELDS = {"sharedLayers", "update.current.fitted", "update.candidate.fitted"}
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
