@@ -158,6 +158,11 @@ spec:
                     maximum: 1099511627776
                     minimum: 0
                     type: integer
+                  sharedBytes:
+                    description: The part of the memory that all workers share, because they are forked.
+                    maximum: 17592186044416
+                    minimum: 0
+                    type: integer
                   files:
                     additionalProperties:
                       pattern: ^[0-9a-f]{64}$

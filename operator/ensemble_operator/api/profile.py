@@ -82,6 +82,9 @@ class ProfiledTransform(Schema):
         None, gt=0, le=1e9, description="Mean number of rows of an item. If omitted, only the memory was measured."
     )
     item_bytes: int = Field(0, ge=0, le=2**40, description="Mean size of an item in a request.")
+    shared_bytes: int | None = Field(
+        None, ge=0, le=2**44, description="The part of the memory that all workers share, because they are forked."
+    )
     files: dict[Annotated[str, StringConstraints(max_length=128)], Sha256] = Field(
         {}, max_length=128, description="Digests of the files that the manifest does not pin, by field path."
     )

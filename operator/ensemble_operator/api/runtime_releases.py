@@ -90,6 +90,8 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.sentRecords": 8,
     "transforms.options.predict": 8,
     "transforms.options.namedResults": 8,
+    "transforms.options.exactResults": 9,
+    "transforms.options.listRecords": 9,
     "transforms.options.inputs.jsonOnlyKeys": 8,
     "transforms.options.outputs.jsonOnlyKeys": 8,
     "members.engines.pin=*pipeline*": 8,

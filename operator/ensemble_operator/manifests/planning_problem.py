@@ -187,7 +187,7 @@ def build_problem(
         folds=tuple(fold for fold in fused if fold is not None),
         combiner_rate=estimate_combiner_rate(spec, members, devices) if groups else None,
     )
-    problem = add_transform_stage(problem, spec, profiles, local_cores)
+    problem = add_transform_stage(problem, spec, profiles, local_cores, runtime_release)
     return replace(problem, queue=build_row_queue(spec, problem.transform))
 
 

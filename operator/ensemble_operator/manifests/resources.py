@@ -219,7 +219,7 @@ def compute_worker_set_bytes(part: PodPlan, plan: Plan) -> int:
     transform = plan.transform
     if transform is None or not part.head:
         return 0
-    return transform.workers * transform.stage.idle_worker_bytes
+    return transform.stage.shared_bytes + transform.workers * transform.stage.idle_worker_bytes
 
 
 def compute_extra_gateway_millis(gateways: int) -> int:

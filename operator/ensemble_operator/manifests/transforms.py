@@ -7,24 +7,27 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.objective import Objective
+from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
 from ensemble_operator.planner import Plan, Problem, TransformStage
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
-from ensemble_runtime.config import Precision, Serving
+from ensemble_runtime.config import IN_FLIGHT, DeviceKind, Precision, Serving
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE
 from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
+    can_run_in_place,
     count_transform_workers,
     derive_row_signature,
     derive_signatures,
+    find_functions_options,
     find_results_key,
     format_file_key,
     get_memory_budget,
     is_batched,
     keeps_outputs,
+    runs_records,
 )
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.formatting import format_number
@@ -33,6 +36,12 @@ _REQUEST_SECONDS = 0.0005
 """The CPU time that the gateway and a worker spend on a request, besides the transforms and its bytes."""
 _ITEM_SECONDS = 0.002
 """The CPU time of passing an item between the processes, if the transforms do not process items in batches."""
+_RECORD_SECONDS = 0.0
+"""The same for a record, which needs no thread, and shares its messages with those of its group."""
+_FIRST_RELEASE_WITH_RECORD_WORKERS = 9
+_MAX_WAITING_WORKERS = 64
+_FORKED_WORKER_BYTES = 32 * MIB
+"""The pages that a forked worker has written to, before those of its record."""
 _BYTES_PER_SECOND = 4e8
 """The bytes of items that the gateway receives and hands to a worker in one CPU second."""
 _WORKER_BYTES = 64 * MIB
@@ -89,7 +98,7 @@ def build_profile_request(spec: EnsembleSpec, transforms: tuple[TransformSpec, .
 
 
 def add_transform_stage(
-    problem: Problem, spec: EnsembleSpec, profiles: ProfileTable, local_cores: int | None
+    problem: Problem, spec: EnsembleSpec, profiles: ProfileTable, local_cores: int | None, runtime_release: int
 ) -> Problem:
     """Return the problem with an ensemble's transforms, if it has any and they have a profile; see `build_problem`.
 
@@ -99,11 +108,47 @@ def add_transform_stage(
     profile = find_transform_profile(spec, profiles)
     if profile is None:
         return problem
-    stage = _build_stage(spec, profile, local_cores)
-    return replace(problem, transform=stage, objective=_convert_objective_to_rows(spec.objective, stage))
+    has_record_workers = runs_records(spec) and runtime_release >= _FIRST_RELEASE_WITH_RECORD_WORKERS
+    stage = _build_stage(spec, profile, local_cores, _RECORD_SECONDS if has_record_workers else _ITEM_SECONDS)
+    if has_record_workers:
+        stage = _describe_record_workers(stage, spec, profile)
+    is_in_place = stage.allows_in_place and all(device.kind is DeviceKind.CPU for device in problem.devices)
+    objective = _convert_objective_to_rows(spec.objective, stage)
+    return replace(problem, transform=stage, objective=objective, folds=() if is_in_place else problem.folds)
 
 
-def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) -> TransformStage:
+def allows_in_place(spec: EnsembleSpec) -> bool:
+    """Return whether the workers may compute the members. For a low latency, the cells of a record run side by side."""
+    limits_latency = spec.objective.goal is Goal.LATENCY or spec.objective.p99_ms is not None
+    return can_run_in_place(spec) and not limits_latency and spec.devices.cpu_cores_per_device == 1
+
+
+def _describe_record_workers(stage: TransformStage, spec: EnsembleSpec, profile: Profile) -> TransformStage:
+    """Return the stage of saved record functions, whose workers each have one record, and are forked if they can be."""
+    options = find_functions_options(spec)
+    assert options is not None and profile.transform is not None
+    takes_files = any(tensor.media_types for tensor in options.inputs)
+    waits_alone = options.predict or (takes_files and options.outputs is not None)
+    shared_bytes = profile.transform.shared_bytes
+    stage = replace(
+        stage,
+        holds_worker=True,
+        max_waiting_workers=_MAX_WAITING_WORKERS if waits_alone and shared_bytes else IN_FLIGHT,
+        allows_in_place=allows_in_place(spec),
+        shares_calls=not options.predict,
+    )
+    if not shared_bytes:
+        return stage
+    record_bytes = max(0, max(point.memory_bytes for point in profile.points) - shared_bytes)
+    return replace(
+        stage,
+        shared_bytes=_WORKER_BYTES + shared_bytes,
+        worker_bytes=_FORKED_WORKER_BYTES + _MEMORY_HEADROOM * record_bytes,
+        idle_worker_bytes=_FORKED_WORKER_BYTES + record_bytes,
+    )
+
+
+def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None, item_seconds: float) -> TransformStage:
     transforms = spec.transforms or ()
     facts = profile.transform
     assert facts is not None
@@ -122,7 +167,7 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
     if facts.rows is not None:
         overhead = _REQUEST_SECONDS / objective.request_rows + facts.item_bytes / _BYTES_PER_SECOND
         if not is_batched(transforms):
-            overhead += _ITEM_SECONDS
+            overhead += item_seconds
         seconds = min(point.seconds / point.batch_size for point in profile.points) + overhead
         request_seconds = overhead * objective.request_rows + min(
             point.seconds * math.ceil(objective.request_rows / point.batch_size) for point in profile.points

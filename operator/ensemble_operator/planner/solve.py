@@ -78,7 +78,7 @@ def candidates(
     """Return up to `count` distinct plans, best first, for live measurement. See `make_plan` for the arguments."""
     planner = _Planner(count, seed, evaluations, exact_nodes, stop, progress)
     if problem.transform is not None and not problem.fixed:
-        return solve_with_transforms(problem, planner.solve)
+        return solve_with_transforms(problem, planner.solve, given_plan)
     return [dataclasses.replace(plan, posed=problem) for plan in planner.solve(problem)]
 
 

@@ -65,6 +65,8 @@ class TransformFacts:
     item_bytes: int = 0
     files: tuple[tuple[str, str], ...] = ()
     """The key and the digest of each file that the manifest does not pin."""
+    shared_bytes: int = 0
+    """The part of the points' memory that forked workers share. It is 0 if each loads the transforms itself."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -153,12 +153,14 @@ def parse_transform_facts(document: object) -> TransformFacts:
         ValueError: The document is invalid.
     """
     parsed = ProfiledTransform.model_validate(document)
-    return TransformFacts(parsed.item, parsed.rows_per_item, parsed.item_bytes, tuple(sorted(parsed.files.items())))
+    files = tuple(sorted(parsed.files.items()))
+    return TransformFacts(parsed.item, parsed.rows_per_item, parsed.item_bytes, files, parsed.shared_bytes or 0)
 
 
 def dump_transform_facts(facts: TransformFacts) -> dict[str, Any]:
     """Serialize the `transform` of a ModelProfile."""
     fields = {"item": facts.item, "rowsPerItem": facts.rows, "itemBytes": facts.item_bytes, "files": dict(facts.files)}
+    fields["sharedBytes"] = facts.shared_bytes
     return {name: value for name, value in fields.items() if value}
 
 

@@ -35,7 +35,7 @@ class SaveReport:
     restart_cause: str | None = None
     """Why a server of the folder's earlier version cannot switch in place. Empty if it can; None for a new folder."""
     calls: Mapping[str, str] = field(default_factory=dict)
-    """With `predict`: for each model, which of its calls are planned. Or why the function is served whole."""
+    """With `predict`: for each model, which of its calls are planned. Or why none is."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())

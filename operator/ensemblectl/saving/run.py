@@ -34,6 +34,7 @@ from ensemblectl.saving.observing.stages import observe_stages
 from ensemblectl.saving.packing.capture.findings import Captures, collect_captures, get_captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import read_definition, to_object_name
+from ensemblectl.saving.reading.records.list_data import adapt_lists, is_list_data
 from ensemblectl.saving.reading.records.polars_data import adapt_polars, has_function
 from ensemblectl.saving.reading.records.text_data import adapt_texts
 from ensemblectl.saving.reading.sample import Sample, read_sample, split_array
@@ -92,7 +93,8 @@ def save(
         combine: Takes each member's output for those rows by name, and the record. It returns an array, a mapping
             of named results, or any other value that JSON can hold.
         data: A DataFrame, or a list of records or strings, as clients will send them. A `pathlib.Path` marks a file,
-            and a NumPy array a tensor. If no member has a function, it may also be an array of rows.
+            and a NumPy array a tensor. If no member has a function, it may also be an array of rows, and with
+            `predict` a list of lists.
         predict: The whole ensemble as one function of a record, which calls the models itself. `members` then names
             those whose calls are to be planned, and may be empty.
         rule: Without `combine`, a built-in rule. The default is the mean.
@@ -116,6 +118,9 @@ def save(
     entries = members if predict is None else {}  # the models of `predict` never get a record from the server
     entries, last_function, data = adapt_polars(entries, last_function, data, is_batched=batched)
     entries, last_function, data = adapt_texts(entries, last_function, data)
+    has_list_records = callable(predict) and is_list_data(data)
+    if has_list_records:
+        last_function, data = adapt_lists(last_function, data)
     have_functions = list(map(has_function, entries.values())) if isinstance(entries, Mapping) else []
     if predict is None and not any(have_functions):
         data = split_array(data)
@@ -143,6 +148,7 @@ def save(
                 observation = observe_stages(workspace, definition, weighting)
             else:
                 observation = observe_predict(workspace, definition, cleanup)
+                observation = replace(observation, has_list_records=has_list_records)
                 check_names([model.member for model in observation.plain.definition.models])
         report = _write_folder(workspace, observation, draft, destination, settings, verify=verify, explain=explain)
 
@@ -192,7 +198,7 @@ def _write_folder(
     warnings += _write_settings(generated, settings, draft, destination)
     restart_cause = find_restart_cause(destination, draft, warnings)
     warnings += plain.prober.list_warnings()
-    warnings += list_limits(signature, has_originals=(draft / ORIGINALS).exists())
+    warnings += list_limits(signature, has_originals=(draft / ORIGINALS).exists() or bool(observation.originals))
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
     difference = None if check.largest_difference is None else check.largest_difference + observation.drift

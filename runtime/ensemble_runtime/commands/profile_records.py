@@ -72,6 +72,8 @@ class ItemFacts(TypedDict):
     files: dict[str, str]
     """The digests of the files that the manifest does not pin."""
     rowsPerItem: NotRequired[float]
+    sharedBytes: NotRequired[int]
+    """The memory of the loaded transforms, if forked workers share it."""
 
 
 class TransformRecord(ProfileIdentity, BatchCost):

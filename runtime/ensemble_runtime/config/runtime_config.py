@@ -30,6 +30,7 @@ from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (
     MAX_TRANSFORMS,
     TransformSpec,
+    can_run_in_place,
     check_transforms,
     count_transform_workers,
     derive_request_signature,
@@ -173,6 +174,9 @@ class RuntimeConfig(Schema):
     )
     verification: Verification | None = optional("The samples that every cell must reproduce before it serves.")
     explanation: Explanation | None = optional("Enables explanations. Only the head has it.")
+    in_place: bool | None = optional(
+        "The transform workers of saved functions compute the members themselves, and no cell has a process."
+    )
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -210,6 +214,9 @@ class RuntimeConfig(Schema):
     def _check_transforms(self) -> Self:
         if self.transforms and self.shard:
             raise ValueError("transforms: only the head has transforms; a shard receives rows")
+        has_only_cpus = all(device.kind is DeviceKind.CPU for device in self.devices) and not self.remotes
+        if self.in_place and not (has_only_cpus and not self.folds and can_run_in_place(self)):
+            raise ValueError("inPlace: expected `predict` or `combine` for records, on local CPUs; remove it")
         for path, message in check_transforms(self):
             raise ValueError(f"{format_path(path)}: {message}")
         return self

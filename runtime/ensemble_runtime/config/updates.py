@@ -218,6 +218,9 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     ]
     if reasons:
         return InPlaceChange(reasons[0])
+    has_new_files = replaced or has_new_transform_files(running, desired)
+    if desired.in_place and (has_new_files or desired.verification != running.verification):
+        return InPlaceChange(loads=tuple(member.name for member in desired.members), loads_transforms=True)
     loads = expand_fused_groups(desired, (member.name for member in replaced))
     return InPlaceChange(loads=loads, loads_transforms=has_new_transform_files(running, desired))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import pickle
 import sys
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -25,9 +26,9 @@ class Placement:
 ON_CPU = Placement()
 
 
-def apply_placement(placement: Placement = ON_CPU) -> AbstractContextManager[Any]:
-    """Return a context in which this thread's calls of torch follow a placement."""
-    if sys.modules.get("torch") is None:
+def apply_placement(placement: Placement | None = ON_CPU) -> AbstractContextManager[Any]:
+    """Return a context in which this thread's calls of torch follow a placement, if there is one."""
+    if placement is None or sys.modules.get("torch") is None:
         return nullcontext()
     from ensemble_runtime.devices.torch_placement import PlacementMode
 
@@ -45,14 +46,20 @@ class _Unpickler(pickle.Unpickler):
         self._placement = placement
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == ("torch.storage", "_load_from_bytes"):  # it has no `map_location`
-            return self._load_storage
-        target = super().find_class(module, name)
-        if target is load_script_module:
-            return partial(target, device=self._placement.device, widens_halves=self._placement.widens_halves)
-        return target
+        return find_placed_class(module, name, super().find_class, self._placement)
 
-    def _load_storage(self, content: bytes) -> Any:
-        from ensemble_runtime.devices.torch_placement import load_storage
 
-        return load_storage(io.BytesIO(content), self._placement.device, widens_halves=self._placement.widens_halves)
+def find_placed_class(module: str, name: str, find: Callable[[str, str], Any], placement: Placement) -> Any:
+    """Return what an unpickler's `find` does, or a replacement that loads tensors with a placement."""
+    if (module, name) == ("torch.storage", "_load_from_bytes"):  # it has no `map_location`
+        return partial(_load_storage, placement)
+    target = find(module, name)
+    if target is load_script_module:
+        return partial(target, device=placement.device, widens_halves=placement.widens_halves)
+    return target
+
+
+def _load_storage(placement: Placement, content: bytes) -> Any:
+    from ensemble_runtime.devices.torch_placement import load_storage
+
+    return load_storage(io.BytesIO(content), placement.device, widens_halves=placement.widens_halves)

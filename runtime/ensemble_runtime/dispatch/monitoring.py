@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -25,7 +26,7 @@ from ensemble_runtime.dispatch.port import (
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE, READY, ROW_COUNT, STATE_NAMES, TIMED
 from ensemble_runtime.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
-from ensemble_runtime.shm.transform_table import format_transform_role
+from ensemble_runtime.shm.transform_table import CONVERSION, MEMBER_COUNTERS, format_transform_role
 
 _MAX_SAMPLED_ROWS = 64
 """Maximum rows compared per sampled request; more would delay other requests."""
@@ -117,6 +118,7 @@ class HealthReader:
             busy_seconds=sum(table.cpu_nanoseconds[both_sets]) / 1e9,
             errors=sum(table.errors[both_sets]),
             original_calls=sum(table.original_calls[both_sets]),
+            own_calls=sum(table.own_calls[both_sets]),
             merging_stopped=bool(table.has_stopped_merging[table.find_set(worker)]),
         )
 
@@ -155,8 +157,13 @@ class HealthReader:
         cell, process = self._config.cells[index], arena.geometry.hosts[index]
         batches, rows, nanoseconds, errors = arena.counters[cells].sum(axis=0).tolist()
         # The leader of a fused group decides for the whole group.
-        caches = [arena.tuning_caches[each] for each in (arena.geometry.reporters[index], index)]
-        return CellStatus(
+        worker_set = arena.versions.read().current.worker_set
+        tuning_caches = arena.list_tuning_caches(worker_set)
+        caches = [tuning_caches[each] for each in (arena.geometry.reporters[index], index)]
+        demoted = [name for cache in caches for name in cache.list_demoted()]
+        if arena.transforms.switched_off[worker_set][arena.geometry.member_of[index]]:
+            demoted.append(CONVERSION)
+        status = CellStatus(
             device=cell.device,
             member=cell.member,
             batch_size=cell.batch_size,
@@ -169,9 +176,31 @@ class HealthReader:
             errors=errors,
             observed_device=arena.observed[process].get(),
             engines=tuple(caches[0].list_active()) if index in self._real_cells else (),
-            demoted_engines=tuple(dict.fromkeys(name for cache in caches for name in cache.list_demoted())),
+            demoted_engines=tuple(dict.fromkeys(demoted)),
             decisions=tuple(caches[1].read_shared_decisions().items()),
             verification=caches[1].get_verification() if arena.versions.read().current.config.verification else None,
+        )
+        return self._add_worker_counters(status, index) if self._config.in_place else status
+
+    def _add_worker_counters(self, status: CellStatus, cell: int) -> CellStatus:
+        """In place, the workers are dealt out to the devices, and each cell reports those of its device."""
+        table = self._arena.transforms
+        devices = [device.name for device in self._config.devices]
+        first = self._arena.geometry.member_of[cell] * MEMBER_COUNTERS
+        workers = [worker for worker in table.workers if devices[worker % table.count % len(devices)] == status.device]
+        counters = np.zeros(MEMBER_COUNTERS, np.uint64)
+        for worker in workers:
+            counters += np.asarray(table.member_counters[worker][first : first + MEMBER_COUNTERS])
+        batches, rows, nanoseconds, errors = counters.tolist()
+        serving = [table.pids[worker] for worker in self._list_serving_workers() if worker in workers]
+        return replace(
+            status,
+            pid=next(iter(serving), 0),
+            restarts=sum(table.restarts[worker] for worker in workers),
+            batches=batches,
+            rows=rows,
+            busy_seconds=nanoseconds / 1e9,
+            errors=errors,
         )
 
 

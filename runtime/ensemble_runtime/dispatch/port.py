@@ -261,6 +261,8 @@ class TransformWorkerStatus:
     """Whether it runs each request alone, because an item has depended on the other items of its batch."""
     original_calls: int = 0
     """Calls of saved functions that did not fit their member, and ran on the original model."""
+    own_calls: int = 0
+    """In place: calls for which the model's own method was chosen, because no engine is faster or valid."""
 
 
 @dataclass(frozen=True, slots=True)

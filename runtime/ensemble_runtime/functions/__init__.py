@@ -7,7 +7,8 @@
 
 The code sees Python values, DataFrames and nested structures, but the pipeline moves flat, named tensors. A `layout`
 records how each value maps to tensors. The sample of `save` has chosen it, so it never limits a JSON request:
-`sent_records` passes any record in, `result_writer` any result out, and `originals` computes what `rows` cannot hold.
+`sent_records` passes any record in, `result_writer` any result out, and the user's models compute what `rows` cannot
+hold.
 
 `archive` holds the layout beside the pickled code. In a transform worker, `stages` runs preprocessing with `combine` or
 `postprocess`, and `predict` a function that calls its models itself. `member` runs a model that could not be exported.

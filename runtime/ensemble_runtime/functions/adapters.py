@@ -6,6 +6,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from ensemble_runtime.config.transforms.functions import LIST_KEY
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.row_order import check_row_order
 
@@ -44,6 +45,13 @@ class TextFunction:
         if isinstance(records, list):
             return self.function(*others, [record[TEXT_KEY] for record in records])
         return self.function(*others, records[TEXT_KEY].tolist())
+
+
+def call_with_lists(function: Callable[[Any], Any], records: Any) -> Any:
+    """Call `predict` with a bare list, or with several if it is batched, because `data` has such records."""
+    if isinstance(records, list):
+        return function([record[LIST_KEY] for record in records])
+    return function(records[LIST_KEY])
 
 
 def list_texts(texts: str | list[str]) -> list[str]:

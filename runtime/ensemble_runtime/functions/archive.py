@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import linecache
 import logging
+import os
 import sys
 import threading
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import IO, Any, NoReturn
 
 from pydantic import BaseModel
 
@@ -30,6 +31,8 @@ logger = logging.getLogger(__name__)
 FORMAT_VERSION = 1
 MODULES_KEY = "modules"
 """The entry of the pickled objects that holds the user's modules which functions import when they run."""
+PLACEMENT_KEY = "placement"
+"""The entry of the loaded objects with the `Placement` in which their code runs, or None if it runs as it is."""
 
 _HEADER, _LAYOUT, _OBJECTS = "header.json", "layout.json", "objects.pkl"
 _modules_lock = threading.RLock()
@@ -46,6 +49,10 @@ class Header(BaseModel):
     """The changed global settings of libraries, by module."""
     modules: tuple[str, ...] = ()
     """The installed modules that the objects refer to, which a fork server imports beforehand."""
+    had_gpu: bool = True
+    """Whether the code may name a GPU. A `Placement` doubles the time of small operators, so it is avoided."""
+    keras_backend: str | None = None
+    """Keras chooses it when it is imported."""
 
 
 class MemberStandIn:
@@ -101,8 +108,16 @@ def list_folders(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.Path, bytes
         yield folder, (folder / _LAYOUT).read_bytes(), archive.getinfo(f"{folder.name}/{_OBJECTS}").file_size
 
 
+def read_layout(root: Path | zipfile.Path) -> bytes:
+    """Return the layout of an archive as JSON."""
+    return (root / _LAYOUT).read_bytes()
+
+
 def read_archive(
-    root: Path | zipfile.Path, threads: int, placement: Placement = ON_CPU
+    root: Path | zipfile.Path,
+    threads: int,
+    placement: Placement = ON_CPU,
+    load: Callable[[IO[bytes], Placement], Any] = load_pickle,
 ) -> tuple[bytes, Mapping[str, Any]]:
     """Return the layout as JSON, and the unpickled objects, whose estimators use at most `threads` threads.
 
@@ -114,9 +129,11 @@ def read_archive(
     for filename, lines in header.sources.items():
         text = [lines.get(number, "\n") for number in range(1, max(lines) + 1)]
         linecache.cache[filename] = (0, None, text, filename)  # without a time, the entry is never invalidated
+    if header.keras_backend is not None:
+        os.environ["KERAS_BACKEND"] = header.keras_backend
     try:
         with (root / _OBJECTS).open("rb") as file:
-            objects = load_pickle(file, placement)
+            objects = load(file, placement)
     except ImportError as error:
         raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
     if "torch" in to_versions(header.pins):
@@ -124,8 +141,9 @@ def read_archive(
     apply_settings(header.settings, _list_used_modules(header))
     module_globals = [vars(module) for module in objects[MODULES_KEY].values()]
     limit_estimator_threads([objects, module_globals], threads)
+    needs_placement = header.had_gpu or placement != ON_CPU
     with use_own_modules(objects):
-        return (root / _LAYOUT).read_bytes(), objects
+        return read_layout(root), {**objects, PLACEMENT_KEY: placement if needs_placement else None}
 
 
 @contextmanager

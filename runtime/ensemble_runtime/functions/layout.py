@@ -14,6 +14,8 @@ Scalar = None | bool | int | float | str
 SPARSE_SUFFIXES = (".indices", ".values")
 CLASSES_KEY = "classes"
 """The entry of an archive's pickled objects that holds `Structure.classes`."""
+MODELS_KEY = "models"
+"""The entry that holds the models of `predict`, by their names."""
 
 
 class _Stored(BaseModel):
@@ -196,6 +198,8 @@ class PlannedCall(_Stored):
     """The names of the method's positional parameters, if they are known."""
     function: int = 0
     """The index of its arguments in `EnsembleLayout.functions`. Members that share it run side by side."""
+    is_fast: bool = False
+    """Whether the own method is fast enough on a CPU to repeat some calls of a cell."""
 
 
 class PredictLayout(_Stored):
@@ -207,6 +211,10 @@ class PredictLayout(_Stored):
     """Whether it takes several records: as a DataFrame with `takes_frames`, and otherwise as a list."""
     runs_alone: bool = False
     """Whether each such batch has only one record."""
+    digests: dict[str, str] = {}
+    """The SHA-256 digest of each member's file. Release 0.8.0 has them with its models, in `OriginalLayout`."""
+    widens_halves: bool = False
+    """See `Placement`."""
 
 
 class OriginalLayout(_Stored):

@@ -9,7 +9,7 @@ import numpy as np
 
 from ensemble_runtime.backends.python import LoadContext
 from ensemble_runtime.devices.placement import Placement, apply_placement
-from ensemble_runtime.functions.archive import read_archive, use_own_modules
+from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, use_own_modules
 from ensemble_runtime.functions.calls import call_model
 from ensemble_runtime.functions.layout import CLASSES_KEY, MemberLayout
 from ensemble_runtime.functions.structures import serialize
@@ -27,8 +27,8 @@ class SavedCallable:
     """See `Placement`."""
 
     def load(self, context: LoadContext) -> None:
-        self._placement = Placement(context.device, self.widens_halves)
-        layout, objects = read_archive(context.folder, context.threads, self._placement)
+        placement = Placement(context.device, self.widens_halves)
+        layout, objects = read_archive(context.folder, context.threads, placement)
         self._layout = MemberLayout.model_validate_json(layout).allow_classes(objects.get(CLASSES_KEY, ()))
         self._model = objects["model"]
         self._objects = objects
@@ -36,7 +36,7 @@ class SavedCallable:
     def predict(self, inputs: Tensors) -> dict[str, Array]:
         if is_synthetic(self._layout, inputs):
             return make_placeholders(self._layout, self.outputs, inputs)
-        with apply_placement(self._placement), use_own_modules(self._objects):
+        with apply_placement(self._objects[PLACEMENT_KEY]), use_own_modules(self._objects):
             return predict_rows(self._model, self._layout, inputs, self._objects.get("preprocess"))
 
 

@@ -1,7 +1,7 @@
 """Holds the models as the user has passed them, for the calls that do not fit their members.
 
-A transform worker loads one when it is first needed, and computes on the CPU. It keeps only as many as fit into
-`budget_bytes`, which the profile of the transforms includes.
+For `combine` and `postprocess`, a transform worker loads one when it is first needed, and computes on the CPU. It
+keeps only as many as fit into `budget_bytes`, which the profile of the transforms includes.
 """
 
 from __future__ import annotations
@@ -54,9 +54,18 @@ class OriginalModels:
         """By name, the least recently used first."""
         self._lock = threading.Lock()
 
-    def get_placement(self, name: str) -> Placement:
-        """Return the placement in which a model's calls run."""
-        return Placement(widens_halves=self._stored[name].layout.widens_halves)
+    @property
+    def digests(self) -> dict[str, str]:
+        """The digest of each member's file, by the name in the manifest."""
+        digests: dict[str, str] = {}
+        for stored in self._stored.values():
+            digests |= stored.layout.digests
+        return digests
+
+    @property
+    def widens_halves(self) -> bool:
+        """Whether the placement of any model does."""
+        return any(stored.layout.widens_halves for stored in self._stored.values())
 
     def load(self, name: str, ensemble: Transformable | None) -> Mapping[str, Any]:
         """Return the pickled objects of a model.
@@ -80,16 +89,20 @@ class OriginalModels:
             trim_heap()
         logger.info("loading the original model '%s' for a call that does not fit its member", name)
         try:
-            _, objects = read_archive(stored.folder, threads=1, placement=self.get_placement(name))
+            placement = Placement(widens_halves=stored.layout.widens_halves)
+            _, objects = read_archive(stored.folder, threads=1, placement=placement)
         except ModelInvalidError as error:
             raise TransformError(f"the original model '{name}' cannot be loaded: {error}") from error
 
-        # Each pickle has only those attributes of a module that its own code names.
-        for module_name, module in objects[MODULES_KEY].items():
-            shared = self._own_modules.setdefault(module_name, module)
-            vars(shared).update(vars(module) | vars(shared))
-        sys.modules.update(self._own_modules)
+        sys.modules.update(self.add_modules(objects[MODULES_KEY]))
         return objects
+
+    def add_modules(self, modules: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the user's modules of all pickles. Each has only those attributes that its own code names."""
+        for name, module in modules.items():
+            shared = self._own_modules.setdefault(name, module)
+            vars(shared).update(vars(module) | vars(shared))
+        return self._own_modules
 
 
 def _check_digests(layout: OriginalLayout, ensemble: Transformable) -> None:

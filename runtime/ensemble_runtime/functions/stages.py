@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+import time
 from collections import deque
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from copy import deepcopy
-from functools import partial
+from dataclasses import replace
 from itertools import product, starmap
 from typing import Any
 
@@ -14,18 +16,21 @@ import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
-from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
+from ensemble_runtime.functions.archive import MODULES_KEY, PLACEMENT_KEY
 from ensemble_runtime.functions.calls import call_model
 from ensemble_runtime.functions.layout import MemberLayout, Structure
 from ensemble_runtime.functions.original_rule import apply_rule
+from ensemble_runtime.functions.originals import OriginalModels
 from ensemble_runtime.functions.records import Items, RecordBatch, select_arguments
 from ensemble_runtime.functions.row_order import check_row_order
 from ensemble_runtime.functions.rows import SAVE_AGAIN, UnfitRowsError
 from ensemble_runtime.functions.selection import ColumnCopy
+from ensemble_runtime.functions.shared_calls import CallCosts, ComputedCall, compute_together
 from ensemble_runtime.functions.splits import CallsSplit
 from ensemble_runtime.functions.structures import pad_rows, rebuild, to_array
-from ensemble_runtime.functions.transform import SavedFunctions, SavedRecordFunctions, call_function
+from ensemble_runtime.functions.transform import SavedFunctions, SavedRecordFunctions
 from ensemble_runtime.transforms.base import (
     Array,
     BatchTransform,
@@ -42,14 +47,14 @@ from ensemble_runtime.transforms.checks import convert_errors
 from ensemble_runtime.transforms.records import (
     WHOLE_RESULT,
     MemberCall,
+    Members,
+    Outcome,
     RunContext,
-    Steps,
     UnfitResultError,
-    advance_steps,
-    isolate_steps,
-    replay_steps,
 )
 
+_NETWORK_LIBRARY_BYTES = 2**27
+"""A pod reserves twice the profiled memory, which is then about that of importing torch."""
 _MAX_KEPT_RECORDS = 1024
 _MAX_KEPT_BATCHES = 4
 
@@ -147,10 +152,6 @@ class _Stages(SavedFunctions):
             check_row_order(result, items.count)
         return result
 
-    def _call(self, name: str, function: Any, *arguments: Any, is_reading_item: bool = False) -> Any:
-        with self.turn:
-            return call_function(name, function, *arguments, is_reading_item=is_reading_item)
-
 
 def _view_columns(items: Items, names: Sequence[str | int]) -> Items:
     with convert_errors("Functions", is_reading_item=True):
@@ -214,7 +215,7 @@ class BatchedFunctions(_Stages, BatchTransform[FunctionsOptions]):
 
     def _finish(self, value: Any, items: Items) -> Any:
         with self.turn:
-            if self.keeps_state:  # another batch may have been preprocessed since
+            if self.layout.keeps_state:  # another batch may have been preprocessed since
                 self._make_rows(items)
             return self._call_last_function(value, items)
 
@@ -226,21 +227,68 @@ class BatchedFunctions(_Stages, BatchTransform[FunctionsOptions]):
 
 
 class ItemFunctions(_Stages, SavedRecordFunctions):
-    """Runs the functions once for each record."""
+    """Runs the functions once for each record, and has the original models for the rows that do not fit."""
 
-    def _run(self, records: Sequence[Items], context: RunContext) -> Steps:
-        (record,) = records
-        try:
-            rows = self._make_rows(record)
-        except UnfitRowsError as unfit:
-            return [self._make_results(self._compute_on_originals(record, context, unfit), record, context.wanted)]
+    def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
+        super().__init__(options, context)
+        self._costs = CallCosts()
+        self._originals = None
+        if ORIGINALS_ROLE in context.files:
+            self._originals = OriginalModels(context.files[ORIGINALS_ROLE], self._objects[MODULES_KEY])
+            self.reserved_bytes = self._originals.budget_bytes
+            has_networks = any(member.call.float_dtype for member in self.layout.members)
+            if has_networks and "torch" not in sys.modules:
+                self.reserved_bytes += _NETWORK_LIBRARY_BYTES
+
+    def run_group(self, items: Sequence[Tensors], context: RunContext) -> Iterator[Outcome]:
+        """See `RecordTransform.run_group`, and `shared_calls`."""
+        has_last_function = self._last_function is not None
+        rows: dict[int, Tensors] = {}
+        outputs: dict[int, Tensors] = {}
+        if not has_last_function or self._costs.gains_from_sharing:
+            rows = self._preprocess_group(items)
+            with suppress(TransformError):  # alone, only the record at fault gets the error
+                outputs = compute_together(rows, context.members)
+
+        for position, item in enumerate(items):
+            if position not in outputs:
+                yield self.try_record(item, context)
+            elif has_last_function:
+                members = ComputedCall(context.members, rows.pop(position), outputs.pop(position))
+                yield self.try_record(item, replace(context, members=members))
+            else:
+                yield take_row(outputs[position], 0)
+
+    def _preprocess_group(self, items: Sequence[Tensors]) -> dict[int, Tensors]:
+        """Return the rows of each item that has any. The others fail again, or fall back, when they run alone."""
+        rows = {}
+        for position, item in enumerate(items):
+            with suppress(Exception), closing(self._reader.read(item)) as record:
+                rows[position], _ = self._make_padded_rows(record)
+        return rows
+
+    def _make_padded_rows(self, record: Items) -> tuple[Tensors, dict[str, int]]:
+        """Return as many rows for each input, and the number of each without its padding."""
+        rows = self._make_rows(record)
         counts = {name: len(values) for name, values in rows.items()}
         count = max(1, *counts.values())
         if self._last_function is None and count > 1:
             raise TransformError(f"the preprocessing returned {count} rows, which needs a combine function")
+        return {name: pad_rows(rows.pop(name), count) for name in counts}, counts
 
-        # The rows of a scan are large, so this frame does not keep them.
-        outputs = yield MemberCall({name: pad_rows(rows.pop(name), count) for name in counts})
+    def _run(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
+        (record,) = records
+        started = time.perf_counter()
+        try:
+            rows, counts = self._make_padded_rows(record)
+        except UnfitRowsError as unfit:
+            return [self._make_results(self._compute_on_originals(record, context, unfit), record, context.wanted)]
+
+        preprocessed = time.perf_counter()
+        outputs = context.members.predict(MemberCall(rows))
+        del rows  # those of a scan are large
+        if not isinstance(context.members, ComputedCall):
+            self._costs.record(started, preprocessed)
         if self._last_function is None:
             return [take_row(outputs, 0)]
         return [self._make_results(self._decode_outputs(outputs, counts), record, context.wanted)]
@@ -274,8 +322,10 @@ class ItemFunctions(_Stages, SavedRecordFunctions):
     def _call_original(
         self, member: MemberLayout, arguments: Any, context: RunContext
     ) -> tuple[Structure, list[Array]]:
-        objects, placement = self._load_original(member.name, context)
-        with apply_placement(placement):
+        assert self._originals is not None
+        context.members.count_original_call()
+        objects = self._originals.load(member.name, context.read_ensemble() or self.context.ensemble)
+        with apply_placement(objects[PLACEMENT_KEY]):
             if member.call.float_dtype is None:  # a network's arguments are copied when they are converted
                 arguments = deepcopy(arguments)
             if "preprocess" in objects:
@@ -294,29 +344,41 @@ class ItemFunctions(_Stages, SavedRecordFunctions):
         return self._decode_outputs({name: values for name, values in combined.items() if name in wanted})
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
-        """See `Transform.split`."""
-        start = partial(self.run_records, [item], RunContext(wanted - {WHOLE_RESULT}))
-        steps = isolate_steps(start) if self.keeps_state else start()
-        with self.turn:
-            first = advance_steps(steps, None)
-
-        def finish(outputs: list[Tensors]) -> Tensors:
+        """See `Transform.split`. The record runs again with its outputs, because others may have run meanwhile."""
+        context = RunContext(wanted - {WHOLE_RESULT}, _GivenOutputs(None))
+        try:
             with self.turn:
-                return _take_result(advance_steps(steps, outputs[0]) if outputs else first)
+                (result,) = self.run_records([item], context)
+        except _OutputsNeeded as needed:
+            return CallsSplit([needed.rows], lambda outputs: self._finish_record(item, context.wanted, outputs[0]))
+        return CallsSplit([], lambda _: result)
 
-        return CallsSplit([first.rows] if isinstance(first, MemberCall) else [], finish)
+    def _finish_record(self, item: Tensors, wanted: frozenset[str], outputs: Tensors) -> Tensors:
+        if self._last_function is None:
+            return take_row(outputs, 0)
+        with self.turn:
+            return self.run_records([item], RunContext(wanted, _GivenOutputs(outputs)))[0]
 
     def merge_rows(self, record: Tensors, outputs: Tensors) -> Tensors:
         """Return the results for a batch of one record and the outputs of its rows, mostly without preprocessing."""
-        has_rows = count_rows(outputs) > 0
-        if self.keeps_state or not has_rows:
-            steps = self.run_records([take_row(record, 0)], RunContext(frozenset()))
-            return add_batch_axis(_take_result(replay_steps(steps, [outputs] if has_rows else [])))
+        if self.layout.keeps_state or not count_rows(outputs):
+            return add_batch_axis(self._finish_record(take_row(record, 0), frozenset(), outputs))
         with closing(Items(self.layout.record, record)) as items:
             return add_batch_axis(self._make_results(self._decode_outputs(outputs), items, frozenset()))
 
 
-def _take_result(step: MemberCall | list[Tensors]) -> Tensors:
-    if isinstance(step, MemberCall):
-        raise InvalidItemError("the last function fails on a missing value; send a value for each key")
-    return step[0]
+class _OutputsNeeded(BaseException):
+    """Ends a record after its preprocessing. None of the user's code is running then."""
+
+    def __init__(self, rows: Tensors) -> None:
+        self.rows = rows
+
+
+class _GivenOutputs(Members):
+    def __init__(self, outputs: Tensors | None) -> None:
+        self._outputs = outputs
+
+    def predict(self, call: MemberCall) -> Tensors:
+        if self._outputs is None:
+            raise _OutputsNeeded(call.rows)
+        return self._outputs

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import zipfile
 from abc import abstractmethod
@@ -10,11 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE, RESULTS_ROLE, FunctionsOptions
-from ensemble_runtime.devices.placement import Placement, apply_placement
-from ensemble_runtime.functions.archive import MODULES_KEY, read_archive
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
+from ensemble_runtime.devices.placement import apply_placement
+from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, read_layout
 from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout
-from ensemble_runtime.functions.originals import OriginalModels
 from ensemble_runtime.functions.records import Items
 from ensemble_runtime.functions.result_writer import ResultWriter
 from ensemble_runtime.functions.results import read_results
@@ -30,10 +28,9 @@ from ensemble_runtime.transforms.base import (
     take_row,
 )
 from ensemble_runtime.transforms.checks import convert_errors
-from ensemble_runtime.transforms.records import RecordTransform, RunContext, Steps
+from ensemble_runtime.transforms.records import RecordTransform, RunContext
 
-_NETWORK_LIBRARY_BYTES = 2**27
-"""A pod reserves twice the profiled memory, which is then about that of importing torch."""
+_MAX_MESSAGE_CHARACTERS = 1000
 
 
 class _RejectedByFunctionError(InvalidItemError):
@@ -42,28 +39,15 @@ class _RejectedByFunctionError(InvalidItemError):
     logs_traceback = True
 
 
-def call_function(name: str, function: Callable[..., Any], *arguments: Any, is_reading_item: bool = False) -> Any:
-    """Call the user's code, and raise its exceptions as `InvalidItemError` or `TransformError`."""
-    try:
-        with apply_placement():
-            return function(*arguments)
-    except (InvalidItemError, PermutedRowsError):
-        raise
-    except (Exception, SystemExit) as error:  # the user's code may raise anything
-        message = f"function '{name}' raised {summarize_error(error)}"
-        if is_reading_item and isinstance(error, ValueError):
-            raise _RejectedByFunctionError(message) from error
-        raise TransformError(message) from error
-
-
 class SavedFunctions(Transform[FunctionsOptions]):
     """Holds the content of the file `functions`."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         with zipfile.ZipFile(context.files[FUNCTIONS_ROLE]) as archive:
-            layout, self._objects = read_archive(zipfile.Path(archive), threads=1)
-        self.layout = EnsembleLayout.model_validate_json(layout)
+            root = zipfile.Path(archive)
+            self.layout = EnsembleLayout.model_validate_json(read_layout(root))
+            self._objects = self._read_objects(root)
         if options.last_function not in self._objects:
             raise ValueError("the option `postprocess` or `predict` does not match the saved functions; restore it")
         missing = [member.member for member in self.layout.members if member.member not in context.members]
@@ -72,10 +56,26 @@ class SavedFunctions(Transform[FunctionsOptions]):
             raise ValueError(f"{subject} needs member '{missing[0]}'; restore it, or save again without it")
 
         self.turn = threading.RLock()
-        self.keeps_state = self.layout.keeps_state
         self._last_function = self._objects[options.last_function]
         self._rows = RowCodec(self.layout, context.parts.inputs, self._objects.get(CLASSES_KEY, ()))
         self._results = ResultWriter(context.items.outputs, options)
+
+    def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
+        return read_archive(root, threads=1)[1]
+
+    def _call(self, name: str, function: Callable[..., Any], *arguments: Any, is_reading_item: bool = False) -> Any:
+        """Call the user's code, and raise its exceptions as `InvalidItemError` or `TransformError`."""
+        try:
+            with self.turn, apply_placement(self._objects[PLACEMENT_KEY]):
+                return function(*arguments)
+        except (InvalidItemError, PermutedRowsError):
+            raise
+        except (Exception, SystemExit) as error:  # the user's code may raise anything
+            if is_reading_item and isinstance(error, ValueError):
+                # A validation library names the fields in the later lines of its message.
+                message = " ".join(str(error).split())[:_MAX_MESSAGE_CHARACTERS]
+                raise _RejectedByFunctionError(f"function '{name}' raised {type(error).__name__}: {message}") from error
+            raise TransformError(f"function '{name}' raised {summarize_error(error)}") from error
 
     def make_example(self) -> Tensors | None:
         """Return the first stored record of a folder from release 0.6.0. Later ones have it in `verification`."""
@@ -94,45 +94,30 @@ class SavedFunctions(Transform[FunctionsOptions]):
 
 
 class SavedRecordFunctions(SavedFunctions, RecordTransform):
-    """Reads the items of record functions, and has the original models for the calls that do not fit."""
+    """Reads the items of record functions."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         optional_keys = context.ensemble and context.ensemble.serving.optional_columns
         self._reader = RecordReader(self.layout.record, context.items.inputs, optional_keys or ())
-        self._originals = None
-        if ORIGINALS_ROLE in context.files:
-            self._originals = OriginalModels(context.files[ORIGINALS_ROLE], self._objects[MODULES_KEY])
-            self.reserved_bytes = self._originals.budget_bytes
-            has_networks = any(member.call.float_dtype for member in self.layout.members)
-            if has_networks and "torch" not in sys.modules:
-                self.reserved_bytes += _NETWORK_LIBRARY_BYTES
 
     @abstractmethod
-    def _run(self, records: Sequence[Items], context: RunContext) -> Steps:
-        """Return the code of some records."""
+    def _run(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
+        """Return the results of some records."""
 
-    def run_records(self, items: Sequence[Tensors], context: RunContext) -> Steps:
+    def run_records(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors]:
         """See `RecordTransform.run_records`. A record on which the code fails is tried as a table would hold it."""
         records = list(map(self._reader.read, items))
         while True:
             try:
                 with convert_errors("Functions"):
-                    return (yield from self._run(records, context))
+                    return self._run(records, context)
             except (InvalidItemError, TransformError) as error:
                 completed = _complete_record(records, error)
             finally:
                 for record in records:
                     record.close()
             records = [completed]
-
-    def _load_original(self, name: str, context: RunContext) -> tuple[Mapping[str, Any], Placement]:
-        """Return the pickled objects of a model with the placement of its calls, and count one call."""
-        if self._originals is None:
-            raise TransformError(f"a call needs the original model '{name}'; restore the file `{ORIGINALS_ROLE}`")
-        context.count_original_call()
-        objects = self._originals.load(name, context.read_ensemble() or self.context.ensemble)
-        return objects, self._originals.get_placement(name)
 
 
 def _complete_record(records: Sequence[Items], error: InvalidItemError | TransformError) -> SentItem:

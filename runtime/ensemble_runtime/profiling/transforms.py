@@ -31,9 +31,11 @@ from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.transforms.examples import make_example_item, make_row_outputs
-from ensemble_runtime.transforms.records import MemberCall, RecordTransform, find_predict_function, run_record
+from ensemble_runtime.transforms.records import RecordTransform, RunContext, find_predict_function
 from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.transforms.sampling import unpad_texts
+from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.verification.known_outputs import KnownOutputs
 
 logger = logging.getLogger(__name__)
 
@@ -67,17 +69,12 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     stored = _read_stored_request(request, cache)
     limit_threads(1)  # the CPU time would include threads that only spin
     before = read_process_memory()["VmRSS"]
+    watch = ForkWatch()
     chain = load_chain(request, files, example_shape=request.item_shape)
     loaded = read_process_memory()["VmHWM"]
+    is_forked = isinstance(chain.transforms[0], RecordTransform) and watch.find_obstacle() is None
 
-    predict_function = find_predict_function(chain)
-    if predict_function is not None and stored is not None and stored.batches:
-        measurement = _measure_calls(chain, predict_function, stored, len(request.members))
-    elif given is None:
-        measurement = _measure_example(chain, len(request.members), stored)
-    else:
-        items = [unpad_texts(item, chain.signature.inputs) for item in given]
-        measurement = _measure_data(chain, items, len(request.members))
+    measurement = _measure_chain(chain, len(request.members), given, stored)
 
     # A pod requests a memory budget as a whole, so the memory of the items would count twice.
     has_budget = get_memory_budget(request.transforms) is not None
@@ -85,6 +82,8 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     peak += _sum_reserved_bytes(chain.transforms)
     unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
     facts = ItemFacts(item=measurement.item, itemBytes=measurement.item_bytes, files=unpinned)
+    if is_forked and len(chain.transforms) == 1:
+        facts["sharedBytes"] = max(1, loaded - before)
     if measurement.rows is not None:
         facts["rowsPerItem"] = measurement.rows
     return [
@@ -135,20 +134,29 @@ def _take_first_item(chain: Chain, stored: StoredRequest) -> Tensors:
     return unpad_texts(take_row(stored.inputs, 0), chain.signature.inputs)
 
 
+def _measure_chain(
+    chain: Chain, members: int, given: Sequence[Tensors] | None, stored: StoredRequest | None
+) -> _Measurement:
+    predict_function = find_predict_function(chain)
+    if predict_function is not None and stored is not None and stored.batches:
+        return _measure_calls(chain, predict_function, stored, members)
+    if given is None:
+        return _measure_example(chain, members, stored)
+    items = [unpad_texts(item, chain.signature.inputs) for item in given]
+    return _measure_data(chain, items, members)
+
+
 def _measure_calls(chain: Chain, transform: RecordTransform, stored: StoredRequest, members: int) -> _Measurement:
     """Measure a saved `predict` on its stored outputs. Synthetic ones might never end its loops."""
     item = _take_first_item(chain, stored)
     counter = _SyntheticPredictor(chain, members)
 
     def run() -> None:
-        outputs = (batch.outputs for batch in stored.batches)
-
-        def answer(call: MemberCall) -> Tensors:
+        known = KnownOutputs([(batch.inputs, batch.outputs) for batch in stored.batches])
+        transform.run_records([item], RunContext(frozenset(), known))
+        for call in known.known_calls:
             share = 1 if call.members is None else len(call.members) / members
             counter.rows += share * count_rows(call.rows)
-            return next(outputs, {})
-
-        run_record(transform, item, answer)
 
     try:
         seconds, count = _time_calls([run], counter, _MIN_SECONDS)

@@ -284,6 +284,12 @@ class Arena:
         self.version_number = 0
         """The version that `config` belongs to; see `at`."""
 
+    def list_tuning_caches(self, worker_set: int) -> list[TuningCache]:
+        """Return the cache of each cell. In place, a set of transform workers has one for all cells of a member."""
+        if not self.config.in_place:
+            return self.tuning_caches
+        return [self.transforms.tuning_caches[worker_set][member] for member in self.geometry.member_of]
+
     def at(self, version: LiveVersion) -> Arena:
         """Return a view of the same memory with the configuration of a version. All versions have the same layout."""
         view = copy.copy(self)

@@ -11,7 +11,7 @@ The worker ends each task with exactly one `Finished`, `Failed` or `Dropped`. It
 and rows never do. Messages are pickled, because both ends are children of one supervisor, and the socket has no name.
 
 With saved record functions, a task may be a **group** of small records from any requests. `Answered` then reports the
-outcome of each record, and the last one ends the task.
+outcome of each record, and the last one ends the task. Their worker has one task at a time.
 
 With a memory budget, an `Estimate` comes first. It is a task of its own, which ends with `Estimated` in place of
 `Finished`, and the item may then start in another worker.
@@ -90,8 +90,8 @@ class Offer(NamedTuple):
     """Whether the worker will read each member's own outputs."""
     only: tuple[str, ...] | None = None
     """The members that predict them, whose outputs the worker reads as those of `needs_members`; None for all."""
-    owners: Sequence[int | None] = ()
-    """In a group: the position of each row's record, if that is known."""
+    owners: Sequence[int] = ()
+    """In a group: the position of each row's record."""
 
 
 class Fill(NamedTuple):

@@ -9,9 +9,14 @@ from __future__ import annotations
 import mmap
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
 WORKER_SETS = 2
+CONVERSION = "conversion"
+"""The engine that is reported as demoted, if the calls of a member have returned to the model's own method."""
+MEMBER_COUNTERS = 4
+"""Batches, rows, nanoseconds and errors, as for a cell."""
 
 _ERROR_BYTES = 1024
 _PATH_BYTES = 4096
@@ -27,7 +32,10 @@ class TransformTable:
         self.workers = range(WORKER_SETS * self.count)
         count = len(self.workers)
         self._gateways = config.serving.gateway_count
-        allocator = BumpAllocator(mmap.mmap(-1, (count + 1) * _WORKER_BYTES + _PATH_BYTES + _ERROR_BYTES))
+        members = len(config.members)
+        member_bytes = WORKER_SETS * (CACHE_BYTES + _WORKER_BYTES) + count * MEMBER_COUNTERS * 8
+        size = (count + 2) * _WORKER_BYTES + members * member_bytes + _PATH_BYTES + _ERROR_BYTES
+        allocator = BumpAllocator(mmap.mmap(-1, size))
         # The supervisor.
         self.is_running = allocator.words(WORKER_SETS)
         """By set: 1 from its start until all its processes have exited."""
@@ -42,6 +50,12 @@ class TransformTable:
         self.exits_since_ready = allocator.words(count)
         self.has_stopped_merging = allocator.words(WORKER_SETS)
         """By set: 1 after one of its workers has found that an item depends on the other items of its batch."""
+        self.switched_off = [allocator.words(members) for _ in range(WORKER_SETS)]
+        """By set and member: 1 once all its calls run on the model's own method."""
+        self.tuning_caches = [_allocate_caches(allocator, members) for _ in range(WORKER_SETS)]
+        """By set and member: the engines of an ensemble that runs in place."""
+        self.group_since = allocator.words(count)
+        """While the user's code runs for a group: since when, in CLOCK_MONOTONIC nanoseconds. Otherwise 0."""
         # The worker.
         self.was_ready = allocator.words(count)
         self.items = allocator.words(count)
@@ -49,6 +63,13 @@ class TransformTable:
         self.cpu_nanoseconds = allocator.words(count)
         self.errors = allocator.words(count)
         self.original_calls = allocator.words(count)
+        self.own_calls = allocator.words(count)
+        self.finished_records = allocator.words(count)
+        self.code_nanoseconds = allocator.words(count)
+        """The elapsed time of finished records, without that of the members whose calls they may share."""
+        self.member_counters = [allocator.words(members * MEMBER_COUNTERS) for _ in range(count)]
+        """In place: the counters of each member, one after the other."""
+        self.takes_groups = allocator.words(WORKER_SETS)
         self.load_errors = [SharedText(allocator.bytes(_ERROR_BYTES)) for _ in range(count)]
         # The gateway.
         self.requests = allocator.words(self._gateways)
@@ -77,6 +98,10 @@ class TransformTable:
     def has_loaded(self, worker_set: int) -> bool:
         """Return whether each worker of a set has been ready since the set was started."""
         return all(self.was_ready[worker] for worker in self.list_set(worker_set))
+
+
+def _allocate_caches(allocator: BumpAllocator, count: int) -> list[TuningCache]:
+    return [TuningCache(SharedText(allocator.bytes(CACHE_BYTES))) for _ in range(count)]
 
 
 def format_transform_role(worker: int) -> str:

@@ -69,6 +69,12 @@ class UnknownCategoryTable:
                 self._totals[gateway, member] += self._unpack(first, count, member).sum(axis=0, dtype=np.uint64)
         self._bits[first : first + count] = 0
 
+    def count(self, member: str, column: str, gateway: int) -> None:
+        """Add a row that a transform worker has computed itself to a gateway's totals."""
+        self.is_used[0] = 1
+        index = self._column_indices.get(column, len(self._columns) - 1)
+        self._totals[gateway, self._members.index(member), index] += 1
+
     def read_totals(self) -> dict[tuple[str, str], int]:
         """Return the rows of all gateways by member and column, without the pairs that have none."""
         if not self.is_used[0]:

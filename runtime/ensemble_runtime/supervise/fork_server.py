@@ -47,10 +47,11 @@ def run_fork_server(
     preload_libraries(libraries)
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
-    return _serve_requests(channel, parent, run_worker)
+    return serve_fork_requests(channel, parent, run_worker)
 
 
-def _serve_requests(channel: socket.socket, parent: int, run_worker: Callable[[str], int]) -> int:
+def serve_fork_requests(channel: socket.socket, parent: int, run_worker: Callable[[str], int]) -> int:
+    """Report that this process is ready, and fork a child for each request; see `run_fork_server`."""
     channel.send(READY)
     while True:
         message, descriptors, _, _ = socket.recv_fds(channel, 64, 1)
@@ -59,7 +60,7 @@ def _serve_requests(channel: socket.socket, parent: int, run_worker: Callable[[s
             return 0
         if role == SPARE_FORK_SERVER:
             with socket.socket(fileno=descriptors[0]) as spare_channel:
-                _fork_twice(channel, role, parent, partial(_serve_requests, spare_channel, parent, run_worker))
+                _fork_twice(channel, role, parent, partial(serve_fork_requests, spare_channel, parent, run_worker))
         else:
             _fork_twice(channel, role, parent, partial(run_worker, role))
 

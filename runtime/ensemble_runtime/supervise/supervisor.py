@@ -23,16 +23,16 @@ from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConf
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
-from ensemble_runtime.config.transforms.spec import format_file_key, list_transform_files
+from ensemble_runtime.config.transforms.spec import format_file_key, list_transform_files, runs_records
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
-from ensemble_runtime.shm.codes import FAILED, STARTING
+from ensemble_runtime.shm.codes import FAILED, READY, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.shm.transform_table import format_transform_role
+from ensemble_runtime.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.storage.named_libraries import list_named_libraries
 from ensemble_runtime.supervise import fork_server, recovery
@@ -55,6 +55,7 @@ from ensemble_runtime.supervise.processes import (
     run_child,
     startup_error,
 )
+from ensemble_runtime.supervise.program_server import ProgramServer
 from ensemble_runtime.supervise.training_versions import (
     add_file_versions,
     check_required_versions,
@@ -63,9 +64,12 @@ from ensemble_runtime.supervise.training_versions import (
 )
 from ensemble_runtime.supervise.transform_workers import (
     choose_min_backoff,
+    demote_crashed_engine,
     find_hung_transform_workers,
     is_worker_needed,
+    kill_children,
     poll_results_check,
+    read_load_error,
     reconcile_worker_sets,
     record_transform_exit,
 )
@@ -189,11 +193,16 @@ class Supervisor:
         """Their part of the request table must not be used until the combiner has exited too."""
         processes = range(len(geometry.processes))
         self._transform_workers = {format_transform_role(worker): worker for worker in arena.transforms.workers}
-        roles = [COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
-        self._uses_fork_server = any(map(self._from_fork_server, processes))
+        self._program_servers = list(map(ProgramServer, range(WORKER_SETS))) if runs_records(config) else []
+        programs = [server.role for server in self._program_servers]
+        roles = [*programs, COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
+        self._uses_fork_server = any(map(self._from_fork_server, processes)) and not config.in_place
         if self._uses_fork_server:
             roles = [FORK_SERVER, *roles, SPARE_FORK_SERVER]
         self._records = {role: ProcessRecord() for role in roles}
+        if config.in_place:
+            for process in processes:
+                self._records[str(process)].due = None
         self._channel: socket.socket | None = None
         self._spare_channel: socket.socket | None = None
         self._fork_server_ready = False
@@ -220,6 +229,8 @@ class Supervisor:
             self._uses_fork_server = False
             self._records.pop(FORK_SERVER, None)
             self._records.pop(SPARE_FORK_SERVER, None)
+            while self._program_servers:
+                del self._records[self._program_servers.pop().role]
         wakeup, signals = socket.socketpair()
         wakeup.setblocking(False)
         signals.setblocking(False)
@@ -228,7 +239,7 @@ class Supervisor:
             signal.signal(number, lambda *_: None)
         self.arena.service_pids[SERVICES.index("supervisor")] = os.getpid()
         while True:
-            reconcile_worker_sets(self.arena, self._records)
+            reconcile_worker_sets(self.arena, self._records, self._program_servers)
             self._start_due_processes()
             self._wait(wakeup)
             # Before exits are handled: a process that was ready once is started again.
@@ -243,7 +254,8 @@ class Supervisor:
 
     def _wait(self, wakeup: socket.socket) -> None:
         sources = select.poll()  # `select` supports only the first 1,024 descriptors
-        for source in filter(None, (wakeup, self._channel)):
+        channels = [server.channel for server in self._program_servers]
+        for source in filter(None, (wakeup, self._channel, *channels)):
             sources.register(source, select.POLLIN)
         tick = _SHORT_TICK if self._unserved or not self._started else _TICK
         readable = {descriptor for descriptor, _ in sources.poll(tick * 1e3)}
@@ -255,6 +267,9 @@ class Supervisor:
                 self._signal_gateways(signal.SIGUSR1)  # they make their clients reconnect elsewhere
         if self._channel and self._channel.fileno() in readable:
             self._read_fork_server()
+        for server in self._program_servers:
+            if server.channel.fileno() in readable:
+                self._read_program_server(server)
 
     def _stop(self) -> None:
         if self._stopping:
@@ -290,6 +305,9 @@ class Supervisor:
         for record in self._records.values():
             if record.pid:
                 kill(record.pid)
+        for role in self._transform_workers:
+            if self._records[role].pid:
+                kill_children(self._records[role].pid)
         deadline = time.monotonic() + 10
         while time.monotonic() < deadline:
             try:
@@ -308,9 +326,20 @@ class Supervisor:
     def _needs_fork_server(self, role: str) -> bool:
         if not self._uses_fork_server:
             return False
-        if role in self._transform_workers or role == SPARE_FORK_SERVER:  # they share its libraries
+        runs_transforms = role in self._transform_workers or self._find_program_server(role) is not None
+        if runs_transforms or role == SPARE_FORK_SERVER:  # they share its libraries
             return True
         return role.isdigit() and self._from_fork_server(int(role))
+
+    def _find_program_server(self, role: str) -> ProgramServer | None:
+        return next((server for server in self._program_servers if server.role == role), None)
+
+    def _find_forking_server(self, role: str) -> ProgramServer | None:
+        """Return the program server that forks a role's process, if there is one."""
+        if role not in self._transform_workers or not self._program_servers:
+            return None
+        server = self._program_servers[self.arena.transforms.find_set(self._transform_workers[role])]
+        return None if server.has_declined else server
 
     def _start_due_processes(self) -> None:
         if self._stopping:
@@ -327,10 +356,16 @@ class Supervisor:
                 for gateway, completions in zip(self._gateways, self.arena.completions, strict=True):
                     if not self._records[gateway].pid:  # the new combiner publishes everything again
                         completions.head = completions.tail
-            if self._needs_fork_server(role):
-                self._request_fork(role, record)
-            else:
-                self._register(role, self._fork(role))
+            self._start_process(role, record)
+
+    def _start_process(self, role: str, record: ProcessRecord) -> None:
+        server = self._find_forking_server(role)
+        if server is not None:
+            record.fork_requested = record.fork_requested or server.request_fork(role)
+        elif self._needs_fork_server(role):
+            self._request_fork(role, record)
+        else:
+            self._register(role, self._fork(role))
 
     def _request_fork(self, role: str, record: ProcessRecord) -> None:
         """Ask the fork server for a process. If it is dead or its channel is full, the request is repeated later."""
@@ -349,7 +384,7 @@ class Supervisor:
             self.arena.pids[int(role)] = pid
         elif role in self._transform_workers:
             self.arena.transforms.pids[self._transform_workers[role]] = pid
-        elif role not in (COMBINER, SPARE_FORK_SERVER):  # the combiner writes its pid itself when it is ready
+        elif role in self.arena.services and role != COMBINER:  # the combiner writes its pid itself when it is ready
             self.arena.service_pids[self.arena.services.index(role)] = pid
 
     def _fork(self, role: str) -> int:
@@ -403,7 +438,10 @@ class Supervisor:
         for model in self.models.values():
             model.release()
         if role in self._transform_workers:
-            return self._run_transform_worker(self._transform_workers[role])
+            return self._run_transform_worker(role)
+        server = self._find_program_server(role)
+        if server is not None:
+            return self._run_program_server(server)
         process = int(role)
         _await_registration(self.arena.pids, process)
         doorbells = self.doorbells.only(self.arena.geometry.siblings(process))
@@ -411,13 +449,19 @@ class Supervisor:
             return run_remote(self.arena, doorbells, process)
         return run_prediction(self.arena, doorbells, process, self.models)
 
-    def _run_transform_worker(self, worker: int) -> int:
+    def _run_transform_worker(self, role: str) -> int:
         from ensemble_runtime.workers.transform.process import run_transform_worker  # imported on demand
 
-        table = self.arena.transforms
-        _await_registration(table.pids, worker)
-        link = self.doorbells.only(()).transforms[table.find_gateway(worker)]
-        return run_transform_worker(self.arena, link, worker)
+        return run_transform_worker(self.arena, self.doorbells.only(()), self._await_worker(role))
+
+    def _run_program_server(self, server: ProgramServer) -> int:
+        return server.run(self.arena, self.doorbells.only(()), os.getppid(), self._await_worker)
+
+    def _await_worker(self, role: str) -> int:
+        """Return the number of this transform worker, once the supervisor has registered it."""
+        worker = self._transform_workers[role]
+        _await_registration(self.arena.transforms.pids, worker)
+        return worker
 
     def _read_fork_server(self) -> None:
         """Read all pending messages: hundreds of processes may be waiting to be registered."""
@@ -432,12 +476,20 @@ class Supervisor:
                 self._fork_server_ready = True
             elif message:
                 role, pid = message.decode().split()
-                self._register(role, int(pid))
-                if (status := self._unannounced.of(int(pid), self._records)) is not None:
-                    self._handle_exit(role, status)
+                self._register_announced(role, int(pid))
             else:
                 self._channel.close()
                 self._channel = None
+
+    def _read_program_server(self, server: ProgramServer) -> None:
+        for role, pid in server.read_forks():
+            self._register_announced(role, pid)
+
+    def _register_announced(self, role: str, pid: int) -> None:
+        self._register(role, pid)
+        status = self._unannounced.of(pid, self._records)
+        if status is not None:
+            self._handle_exit(role, status)
 
     # -- exits --------------------------------------------------------------------------------------------------------
 
@@ -460,9 +512,37 @@ class Supervisor:
 
     def _handle_exit(self, role: str, status: int) -> None:
         record = self._records[role]
+        if role in self._transform_workers:
+            kill_children(record.pid)
         record.pid = 0
-        if role not in self._transform_workers or is_worker_needed(self.arena, self._transform_workers[role]):
+        server = self._find_program_server(role)
+        if server is not None:
+            self._handle_program_exit(server, status)
+        elif role not in self._transform_workers or is_worker_needed(self.arena, self._transform_workers[role]):
             self._schedule_restart(role, record, status)
+
+    def _handle_program_exit(self, server: ProgramServer, status: int) -> None:
+        """Start a program server again, unless it has declined. An exit before its set has loaded fails that load."""
+        self._read_program_server(server)
+        server.record_exit()
+        table = self.arena.transforms
+        workers = table.list_set(server.worker_set)
+        for worker in workers:
+            self._records[format_transform_role(worker)].fork_requested = False
+        if server.has_declined or self._stopping or not is_worker_needed(self.arena, workers[0]):
+            return
+
+        pause = self._records[server.role].end()
+        fields = {"role": server.role, "status": describe_status(status), "restart_in": pause}
+        logger.warning("process ended", extra=fields)
+        for worker in workers:
+            table.exits_since_ready[worker] += not table.ready[worker]
+        if table.has_loaded(server.worker_set) or demote_crashed_engine(self.arena, server.worker_set, status):
+            return
+        if not self._started:
+            raise read_load_error(self.arena, workers[0], status)
+        if self.updater is not None:
+            self.updater.handle_transform_exit(workers[0], status)
 
     def _schedule_restart(self, role: str, record: ProcessRecord, status: int) -> None:
         self._update_arena_after_exit(role, status)
@@ -542,8 +622,9 @@ class Supervisor:
             self._channel.close()
             self._channel = None
         self._unannounced.clear()
-        for record in self._records.values():
-            record.fork_requested = False
+        for role, record in self._records.items():
+            if self._find_forking_server(role) is None:
+                record.fork_requested = False
         spare_pid = self._records[SPARE_FORK_SERVER].pid
         if spare_pid:
             self._register(FORK_SERVER, spare_pid)
@@ -560,8 +641,12 @@ class Supervisor:
         """Kill hung processes, skip abandoned entries of members without a worker, and detect the first readiness."""
         for pid in find_hung_processes(self.arena, self._records, started=self._started):
             kill(pid)
-        for pid in (*find_hung_transform_workers(self.arena, self._records), *self._list_orphaned_pids()):
+        hung_workers = find_hung_transform_workers(self.arena, self._records, self._program_servers)
+        for pid in (*hung_workers, *self._list_orphaned_pids()):
             kill(pid)
+        if self.arena.config.in_place and not self._started and self.arena.transforms.has_loaded(0):
+            for cell in range(len(self.arena.config.cells)):  # the workers stand for them
+                self.arena.state[cell] = READY
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0
         if not self._started and has_started(self.arena) and poll_results_check(self.arena, self.models):

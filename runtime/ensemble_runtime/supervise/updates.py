@@ -174,9 +174,10 @@ class Updater:
 
     def schedule_tuning(self) -> None:
         """Find the members whose autotuning was postponed. Call this once all cells have loaded."""
-        pairs = zip(self._arena.config.cells, self._arena.tuning_caches, strict=True)
+        pairs = zip(self._arena.config.cells, self._arena.list_tuning_caches(0), strict=True)
         self._postponed = {cell.member for cell, cache in pairs if cache.is_postponed()}
-        self._tuning_due = time.monotonic() + _TUNING_DELAY_SECONDS
+        delay = 0.0 if self.config.in_place else _TUNING_DELAY_SECONDS  # in place, tuning takes only one core
+        self._tuning_due = time.monotonic() + delay
         self._publish()
 
     def step(self) -> None:
@@ -260,12 +261,14 @@ class Updater:
         members = self._list_untuned()
         if not members or not self._is_tuning_due():
             return None
-        return _Attempt(None, self.config, InPlaceChange(loads=members))
+        return _Attempt(None, self.config, InPlaceChange(loads=members, loads_transforms=bool(self.config.in_place)))
 
     def _is_tuning_due(self) -> bool:
         if os.environ.get(PROVISIONAL_VARIABLE) != TUNE_ON_DEMAND:
             return time.monotonic() >= self._tuning_due
         busy_seconds = int(self._arena.counters[:, BUSY_NANOSECONDS].sum()) / 1e9
+        if self.config.in_place:
+            busy_seconds = sum(self._arena.transforms.cpu_nanoseconds) / 1e9
         return busy_seconds >= _ON_DEMAND_BUSY_SECONDS * len(self.config.devices)
 
     def _fail(self, attempt: _Attempt, error: EnsembleError) -> None:
@@ -344,6 +347,8 @@ class Updater:
         self._versions = replace(self._versions, pending=pending)
         has_new_samples = SAMPLES_KEY in attempt.models  # then the other cells check the models that they keep
         affected = _list_local_cells(expanded) if has_new_samples else list(cells)
+        if config.in_place:
+            affected = []
         attempt.processes = frozenset(geometry.hosts[cell] for cell in affected)
         attempt.started_at = time.monotonic()
 

@@ -1,16 +1,16 @@
 """The interface between saved functions and their worker. Unlike `base`, it is not public, and passes whole batches.
 
-A record's code is a generator. It yields each `MemberCall`, receives the outputs, and returns the results. A worker
-can therefore run many records until each needs members, and send their rows as one job.
+A record's code runs from its start to its end in the calling thread, and waits in each call of its `Members`.
 """
 
 from __future__ import annotations
 
 import threading
-from abc import abstractmethod
-from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import closing
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 import numpy as np
@@ -18,13 +18,15 @@ import orjson
 
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
-from ensemble_runtime.transforms.base import Tensors, Transform, TransformError
+from ensemble_runtime.transforms.base import Array, Tensors, Transform, TransformError
 from ensemble_runtime.transforms.chain import Chain
 
 WHOLE_RESULT = "#result"
 """The only output of results that do not fit their tensors, if it is wanted. Each element is a `WholeResult`."""
 ON_ORIGINALS = "#originals"
-"""If this is wanted, every call of `predict` runs on its original model."""
+"""If this is wanted, every call of `predict` runs on the model's own method."""
+UNKNOWN_CATEGORIES = "#unknown"
+"""In the result of a record that has run in place: an array of each member and column with an unknown category."""
 
 WholeResult = bytes | Mapping[str, bytes]
 """A result as JSON, or each value of one that is a mapping."""
@@ -53,14 +55,6 @@ class UnfitResultError(TransformError):
         self.tensors = {WHOLE_RESULT: np.fromiter(results, object, len(results))}
 
 
-class WorkerBusyError(TransformError):
-    """Another record's code has occupied the worker for long. The gateway starts the task again elsewhere."""
-
-
-class RunAborted(BaseException):
-    """Ends a record's code. It is not an `Exception`, which that code may catch."""
-
-
 class MemberCall(NamedTuple):
     """Rows for the members, whose outputs the code waits for."""
 
@@ -68,10 +62,88 @@ class MemberCall(NamedTuple):
     """At least one row, in the datatypes of the inputs. Those that `members` do not read may be absent."""
     members: tuple[str, ...] | None = None
     """None for all."""
+    owners: Sequence[int] = ()
+    """If it has the rows of several records: the position of each row's record in their group."""
 
 
-Steps = Generator[MemberCall, Tensors, list[Tensors]]
-"""The code of some records, which returns the result of each."""
+def are_equal_rows(rows: Tensors, others: Tensors) -> bool:
+    """Return whether each tensor of some rows has the same bits, or the same texts, in other rows."""
+    for name, values in rows.items():
+        other = others[name]
+        if values.shape != other.shape:
+            return False
+        has_texts = values.dtype.kind in "OS"
+        is_equal = values.tolist() == other.tolist() if has_texts else values.tobytes() == other.tobytes()
+        if not is_equal:
+            return False
+    return True
+
+
+class Place(Enum):
+    """Where a call within `predict` runs."""
+
+    MEMBER = auto()
+    OWN_METHOD = auto()
+    BOTH = auto()
+
+
+class CallSample(NamedTuple):
+    """A call that has run in both places."""
+
+    member: str
+    size: int
+    """The size class of its arguments."""
+    own_seconds: float
+    member_seconds: float | None = None
+    """With the guards and the conversions. It is None if the call did not fit the member."""
+    expected: Sequence[Array] = ()
+    """The arrays of the own method's output."""
+    actual: Sequence[Array] = ()
+
+
+class Members(ABC):
+    """The members, as a record's code reaches them. By default, they compute each call that fits."""
+
+    runs_side_by_side = True
+    """Whether a call of several members takes no longer than one of the slowest."""
+    read_clock: Callable[[], float] = staticmethod(time.perf_counter)
+
+    @abstractmethod
+    def predict(self, call: MemberCall) -> Tensors:
+        """Return the outputs for some rows. `predict` runs the own method of a member whose outputs are absent."""
+
+    def choose_place(self, member: str, size: int) -> Place:
+        """Return where a call of `predict` runs, given the size class of its arguments."""
+        return Place.MEMBER
+
+    def record_sample(self, sample: CallSample) -> bool:
+        """Receive a call that has run in both places, and return whether the member's output is valid."""
+        return True
+
+    def switch_off(self, member: str, reason: str) -> None:  # noqa: B027  # only a server has further calls
+        """Keep all further calls from a member."""
+
+    def count_original_call(self) -> None:  # noqa: B027
+        """Count a call that did not fit its member."""
+
+    def without_outputs(self) -> Members:
+        """Return members that compute nothing, and count their calls here."""
+        return _NoOutputs(self)
+
+
+class _NoOutputs(Members):
+    def __init__(self, counter: Members) -> None:
+        self._counter = counter
+
+    def predict(self, call: MemberCall) -> Tensors:
+        return {}
+
+    def count_original_call(self) -> None:
+        self._counter.count_original_call()
+
+
+Outcome = Tensors | Exception
+"""The result of a record, or its error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,73 +151,49 @@ class RunContext:
     """The request and the worker for which code runs."""
 
     wanted: frozenset[str]
+    members: Members
     read_ensemble: Callable[[], Transformable | None] = lambda: None
     """Returns the ensemble with its current members and weights, if they can differ from those at load time."""
-    count_original_call: Callable[[], None] = lambda: None
-    should_abort: Callable[[float], bool] = lambda _: False
-    """Polled with the seconds for which `predict` has run since its last call of a member."""
+    can_merge: Callable[[], bool] = lambda: True
+    """Returns whether records may share a call."""
+    stop_merging: Callable[[str], None] = lambda _: None
+    """Reports an output that has depended on other records."""
 
 
 class RecordTransform(Transform[FunctionsOptions]):
     """Runs saved functions on records. Its `split` serves the commands that run transforms without a server."""
 
     turn: threading.RLock
-    """Held while code runs. Code from a notebook has never run in several threads, and a fast tokenizer cannot."""
-    keeps_state: bool
-    """Whether the code keeps a value of its record in a shared object; see `isolate_steps`."""
-    takes_batches: bool = False
-    """Whether `run_records` takes more than one item."""
-    is_whole: bool = False
-    """Whether the user's code runs in the only member."""
+    """Held while `split` runs code. Code from a notebook has never run in several threads."""
+    shares_calls = True
+    """Whether the records of a group may share a call of the members."""
+    fast_members: frozenset[str] = frozenset()
+    """The members of `predict` whose own methods are fast enough on a CPU to check a GPU while it serves."""
     reserved_bytes: int = 0
     """The memory of what it may load on demand."""
 
     @abstractmethod
-    def run_records(self, items: Sequence[Tensors], context: RunContext) -> Steps:
-        """Return the code of some items. The caller holds `turn` whenever it advances or closes that."""
+    def run_records(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors]:
+        """Return the result of one item, or those of several if the function is batched."""
 
+    def run_group(self, items: Sequence[Tensors], context: RunContext) -> Iterator[Outcome]:
+        """Yield the outcome of each item. The caller takes one before the code of the next runs."""
+        for item in items:
+            yield self.try_record(item, context)
 
-def advance_steps(steps: Steps, outputs: Tensors | None) -> MemberCall | list[Tensors]:
-    """Run code until its next call or its end. `outputs` are those of its previous call, or None at its start."""
-    try:
-        return next(steps) if outputs is None else steps.send(outputs)
-    except StopIteration as end:
-        return list(end.value)
+    def try_record(self, item: Tensors, context: RunContext) -> Outcome:
+        """Return the outcome of one item."""
+        try:
+            return self.run_records([item], context)[0]
+        except Exception as error:  # the worker reports it, and continues with the next record
+            return error
 
-
-def replay_steps(steps: Steps, history: Sequence[Tensors]) -> MemberCall | list[Tensors]:
-    """Run code from its start with the outputs of its earlier calls, and return its next call or its results."""
-    with closing(steps):
-        step = advance_steps(steps, None)
-        for outputs in history:
-            if not isinstance(step, MemberCall):
-                raise TransformError(
-                    "the code makes other calls when it is repeated; make it depend on the record only"
-                )
-            step = advance_steps(steps, outputs)
-        return step
-
-
-def isolate_steps(start: Callable[[], Steps]) -> Steps:
-    """Repeat code from its start after each call, so that no other record can change what it has kept meanwhile."""
-    history: list[Tensors] = []
-    while True:
-        step = replay_steps(start(), history)
-        if not isinstance(step, MemberCall):
-            return step
-        history.append((yield step))
+    def find_replaced_members(self, ensemble: Transformable | None) -> frozenset[str]:
+        """Return the members of `predict` whose files are not those that `save` has built from its models."""
+        return frozenset()
 
 
 def find_predict_function(chain: Chain) -> RecordTransform | None:
     """Return the transform of a saved `predict`. Its later calls depend on the outputs, which must be real ones."""
     transform = chain.transforms[0]
     return transform if isinstance(transform, RecordTransform) and transform.options.predict else None
-
-
-def run_record(transform: RecordTransform, item: Tensors, answer: Callable[[MemberCall], Tensors]) -> Tensors:
-    """Return the result of one item, with a function in the place of the members."""
-    with transform.turn, closing(transform.run_records([item], RunContext(frozenset()))) as steps:
-        step = advance_steps(steps, None)
-        while isinstance(step, MemberCall):
-            step = advance_steps(steps, answer(step))
-        return step[0]

@@ -15,6 +15,7 @@ from functools import partial
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from ensemble_runtime.util.fork_safety import list_native_threads
 from ensemble_runtime.util.optional_dependencies import preload
 from ensemble_runtime.util.process import run_in_child
 
@@ -26,8 +27,6 @@ FORK_SAFE_PACKAGES = frozenset(
 """The built-in formats import these before a fork too."""
 _UNSHARED_PACKAGES = frozenset(("jax", "keras", "polars", "tensorflow", "tf_keras"))
 """Their import fixes a backend, a device or a number of threads, which each process selects for itself."""
-_ALLOCATOR_THREAD = "jemalloc_bg_thd"
-"""Arrow's allocator, which pandas loads, works without this thread after a fork."""
 
 _rejected_packages = set(_UNSHARED_PACKAGES)
 
@@ -74,9 +73,7 @@ def _try_import(modules: Sequence[str]) -> None:
 
 def _list_unshareable_state() -> set[str]:
     state = set(_UNSHARED_PACKAGES & sys.modules.keys())
-    for thread in Path("/proc/self/task").iterdir():
-        if (thread / "comm").read_text().strip() != _ALLOCATOR_THREAD:
-            state.add(str(thread))
+    state.update(f"thread {thread}" for thread in list_native_threads())
     state.update(os.listdir("/proc/self/fd"))  # noqa: PTH208 - only the numbers matter
     with suppress(KeyError, ValueError):  # numba is not imported, or has no thread pool yet
         state.add(sys.modules["numba"].threading_layer())

@@ -8,19 +8,26 @@ from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
-from ensemble_runtime.transforms.records import MemberCall, find_predict_function, run_record
+from ensemble_runtime.transforms.records import RunContext, find_predict_function
 from ensemble_runtime.transforms.sampling import unpad_texts
+from ensemble_runtime.verification.known_outputs import KnownOutputs
 
 
 class Replay:
     """One pass of a request through the transforms."""
 
-    def __init__(self, chain: Chain, request: StoredRequest) -> None:
+    def __init__(self, chain: Chain, request: StoredRequest, *, runs_own_methods: bool = False) -> None:
+        """See `KnownOutputs` for `runs_own_methods`."""
+        self.members: KnownOutputs | None = None
+        """For `predict`, which gets no rows as such: its calls find their outputs by their rows."""
+        if find_predict_function(chain) is not None:
+            calls = [(batch.inputs, batch.outputs) for batch in request.batches]
+            self.members = KnownOutputs(calls, runs_own_methods=runs_own_methods)
         self._chain = chain
         self._request = request
         self._stored_outputs: list[Tensors] = []
         self.stored_rows: list[Tensors] = []
-        for batch in request.batches:
+        for batch in request.batches if self.members is None else ():
             for row in range(batch.rows):
                 self.stored_rows.append(take_row(batch.inputs, row))
                 self._stored_outputs.append(take_row(batch.outputs, row))
@@ -57,19 +64,11 @@ class Replay:
             steps = chain.list_step_inputs(inputs)
             return chain.postprocess(self._predict(steps[-1]), steps)
         predict_function = find_predict_function(chain)
-        if predict_function is None:
+        if predict_function is None or self.members is None:
             result = chain.run(take_row(inputs, 0), self._predict, batch_size=1)
         else:
-            result = run_record(predict_function, take_row(inputs, 0), self._answer_call)
+            (result,) = predict_function.run_records([take_row(inputs, 0)], RunContext(frozenset(), self.members))
         return {name: values[np.newaxis].copy() for name, values in result.items()}
-
-    def _answer_call(self, call: MemberCall) -> Tensors:
-        """A call has only the inputs of its own members, so the stored rows supply the others."""
-        first = len(self.rows)
-        outputs = self._predict(call.rows)
-        for position in range(first, len(self.rows)):
-            self.rows[position] = {**self.stored_rows[position], **self.rows[position]}
-        return outputs
 
     def _predict(self, inputs: Tensors, member: str | None = None) -> Tensors:
         first = len(self.rows)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Mapping
 
@@ -20,6 +21,7 @@ from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors
 from ensemble_runtime.verification.comparison import PairedValues, find_decoding_mismatches, find_feature_mismatches
 from ensemble_runtime.verification.digests import hash_transforms
+from ensemble_runtime.verification.known_outputs import KnownOutputs
 from ensemble_runtime.verification.replay import Replay
 
 logger = logging.getLogger(__name__)
@@ -39,7 +41,12 @@ _REMEDY = (
 class TransformCheck:
     """Replays requests in the order of their file, and compares each step alone."""
 
-    def __init__(self, chain: Chain, clock: ClockUse) -> None:
+    def __init__(self, chain: Chain, clock: ClockUse, *, runs_own_methods: bool = False) -> None:
+        """With `runs_own_methods`, each call of `predict` is also compared with the model's own method."""
+        self._runs_own_methods = runs_own_methods
+        self._own_outputs: dict[tuple[str, int], PairedValues] = {}
+        """By member and position among the arrays of its output."""
+        self._result_tolerance = tolerances.POSTPROCESSING
         self._chain = chain
         self._clock = clock
         options = chain.transforms[0].options
@@ -59,13 +66,16 @@ class TransformCheck:
         if not request.batches or not self._is_within_limits(request):
             return
         self.checked_records += request.items
-        replay = Replay(self._chain, request)
+        replay = Replay(self._chain, request, runs_own_methods=self._runs_own_methods)
         replay.run()
+        if replay.members is not None:
+            self._add_calls(replay.members, records.start)
         if not replay.has_all_rows:
             self._add_failure(_PREPROCESSING, replay, records, reads_clock=bool(self._clock.inputs))
             return
 
-        for item, stored, row in zip(request.list_row_items(), replay.stored_rows, replay.rows, strict=True):
+        row_items = request.list_row_items() if replay.members is None else []
+        for item, stored, row in zip(row_items, replay.stored_rows, replay.rows, strict=True):
             for paired in self._rows:
                 paired.add(records[item], stored[paired.name], row[paired.name])
         if replay.error is not None:
@@ -77,6 +87,14 @@ class TransformCheck:
             for record, expected, actual in zip(records, values, replay.results[name], strict=True):
                 paired.add(record, expected, actual)
 
+    def _add_calls(self, members: KnownOutputs, record: int) -> None:
+        if members.has_original_calls or not members.known_calls:  # the rounding of a model reaches the result
+            self._result_tolerance = tolerances.FP32
+        for sample in members.samples:
+            for position, (own, stored) in enumerate(zip(sample.expected, sample.actual, strict=False)):
+                paired = self._own_outputs.setdefault((sample.member, position), PairedValues(sample.member))
+                paired.add(record, stored, own)
+
     def list_mismatches(self) -> list[StepMismatch]:
         """Return each step that has failed, and each tensor that differs."""
         mismatches = list(self._failures.values())
@@ -87,8 +105,12 @@ class TransformCheck:
             if comparison.is_mismatch:
                 reads_clock = paired.name in self._clock.inputs
                 mismatches.append(StepMismatch.from_comparison(_PREPROCESSING, comparison, reads_clock=reads_clock))
+        for paired in self._own_outputs.values():
+            comparison = paired.compare(tolerances.FP32)
+            if comparison.is_mismatch:
+                mismatches.append(StepMismatch.from_comparison(f"model '{paired.name}'", comparison, reads_clock=False))
         for paired in self._results.values():
-            comparison = paired.compare(tolerances.POSTPROCESSING)
+            comparison = paired.compare(self._result_tolerance)
             if comparison.is_mismatch:
                 reads_clock = self._clock.results
                 mismatches.append(StepMismatch.from_comparison(self._last_step, comparison, reads_clock=reads_clock))
@@ -113,34 +135,42 @@ class TransformCheck:
         return True
 
 
-def check_transforms(chain: Chain, config: RuntimeConfig, files: Mapping[str, FetchedModel]) -> None:
-    """Check the loaded transforms of a version against its samples file, if it has one.
+def check_transforms(
+    chain: Chain, config: RuntimeConfig, files: Mapping[str, FetchedModel], *, cpu_seconds: float | None = None
+) -> bool:
+    """Check the loaded transforms of a version against its samples file, and return whether any record was checked.
+
+    With `cpu_seconds`, no further request starts once those after the first have taken that long.
 
     Raises:
         VerificationError: A step differs, and does not read the clock.
     """
     if config.verification is None:
-        return
+        return False
     if SAMPLES_KEY not in files:
         logger.warning("the transforms are unverified: only a pod that runs a model fetches the samples file")
-        return
+        return False
     samples = read_samples(verified_path(files[SAMPLES_KEY]), REPLICA_REQUESTS)
     if not samples.requests:
         logger.info("the transforms are unverified: the samples file has no requests")
-        return
+        return False
     digests = {key: file.sha256 for key, file in files.items()}
     if samples.provenance.transforms != hash_transforms(config, digests):
         logger.warning("the transforms are unverified: their files or settings have changed since the samples")
-        return
+        return False
 
-    check = TransformCheck(chain, samples.provenance.clock)
+    check = TransformCheck(chain, samples.provenance.clock, runs_own_methods=bool(config.in_place))
     seconds = min(_RUN_SECONDS, config.serving.startup_timeout_ms / 1000 / 4)
     deadline = time.monotonic() + seconds
+    cpu_deadline = math.inf
     for request in samples.requests:
         check.add(request)
-        if time.monotonic() > deadline:
+        if cpu_seconds is not None:
+            cpu_deadline = min(cpu_deadline, time.process_time() + cpu_seconds)
+        if time.monotonic() > deadline or time.process_time() > cpu_deadline:
             break
     _report(check)
+    return check.checked_records > 0
 
 
 def _report(check: TransformCheck) -> None:

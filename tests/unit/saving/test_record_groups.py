@@ -6,6 +6,8 @@ import json
 
 import numpy as np
 import pytest
+from ensemble_runtime.workers.transform.record_executor import RecordExecutor
+from ensemble_runtime.workers.transform.record_group import RecordGroup
 
 import ensemblectl
 from ensemble_runtime.gateway.telemetry.record_columns import view_inputs, view_results
@@ -13,8 +15,6 @@ from ensemble_runtime.tables.sent_records import SENT_RECORD, pack_record
 from ensemble_runtime.transforms.base import InvalidItemError
 from ensemble_runtime.transforms.records import WHOLE_RESULT, RunContext, UnfitResultError
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
-from ensemble_runtime.workers.transform.record_executor import RecordExecutor
-from ensemble_runtime.workers.transform.record_group import RecordGroup
 from ensemblectl.manifest_file import read_manifest
 
 JSON_ROUTE = RunContext(frozenset([WHOLE_RESULT]))

@@ -1273,9 +1273,10 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
-                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'named_results', 'sent_records'].filter(name,
-                      dyn(self).options[?name].hasValue()).size()
-                    message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords
+                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'named_results',
+                      'sent_records', 'exact_results', 'list_records'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
+                      exactResults, listRecords
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1388,6 +1389,10 @@ spec:
 
                         - sentRecords <boolean>: The functions get the records of a JSON request as they were sent. Default:
                         false.
+
+                        - exactResults <boolean>: JSON responses keep a result that is a list of one number. Default: false.
+
+                        - listRecords <boolean>: Each record is a bare list, which the only input holds. Default: false.
 
 
                         Letterbox: Resizes an image without distortion, centers it between borders, and maps boxes and masks

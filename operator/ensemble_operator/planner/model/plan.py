@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
@@ -66,7 +67,22 @@ class Plan:
             return None
         devices = self.devices
         gpus = sum(device.kind is DeviceKind.GPU for device in devices)
-        return plan_transforms(stage, self.rate, sum(map(count_cores, devices)), gpus * GPU_MILLIS / MILLIS)
+        batch_rows = Counter[str]()
+        for device, member, batch_size in self.cells:
+            batch_rows[member] += 0 if device.kind is DeviceKind.CPU else batch_size
+        member_cores = sum(map(count_cores, devices))
+        return plan_transforms(stage, self.rate, member_cores, gpus * GPU_MILLIS / MILLIS, max(batch_rows.values()))
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether the transform workers compute the members themselves. Each device then has every member."""
+        stage = (self.posed or self.problem).transform
+        if stage is None or not stage.allows_in_place:
+            return False
+        devices = self.devices
+        has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
+        has_one_pod = len(set(map(get_pod_group, devices))) == 1
+        return has_only_cpus and has_one_pod and all(all(row) for row in self.matrix if any(row))
 
     @property
     def rows_per_item(self) -> float:
@@ -225,6 +241,8 @@ class Plan:
         transform = self.transform
         if transform is not None:
             document |= {"unit": self.unit, "transform": transform.document()}
+            if self.is_in_place:
+                document["transform"]["inPlace"] = True
             if transform.is_bottleneck:
                 document["bottleneck"]["transform"] = transform.stage.name
         document["members"] = [member.name for member in self.problem.members]

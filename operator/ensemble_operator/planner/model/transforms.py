@@ -51,10 +51,20 @@ class TransformStage:
     """The memory that the items in all workers share, if they are admitted by their memory."""
     idle_worker_bytes: int = 0
     """The part of `worker_bytes` that a worker needs with its smallest batch."""
+    shared_bytes: int = 0
+    """The memory of the program from which the workers are forked."""
+    holds_worker: bool = False
+    """Whether an item keeps its worker until it ends, as a record of saved functions does."""
+    max_waiting_workers: int = 0
+    """The most workers that a plan adds, so that the batches of its GPUs fill."""
+    allows_in_place: bool = False
+    """Whether the workers may compute the members themselves, if the plan has only CPUs."""
+    shares_calls: bool = True
+    """Whether several items then share a call of a member."""
 
     def compute_memory(self, workers: int) -> int:
         """Return the bytes that so many workers need, with their items."""
-        return workers * self.worker_bytes + self.budget_bytes
+        return workers * self.worker_bytes + self.budget_bytes + self.shared_bytes
 
     def count_workers(self, busy_cores: float) -> int:
         """Return the number of workers that can keep so many cores busy."""
@@ -123,13 +133,16 @@ class TransformPlan:
         return {name: value for name, value in figures.items() if value is not None}
 
 
-def plan_transforms(stage: TransformStage, row_rate: float, member_cores: int, host_cores: float) -> TransformPlan:
+def plan_transforms(
+    stage: TransformStage, row_rate: float, member_cores: int, host_cores: float, batch_rows: int = 0
+) -> TransformPlan:
     """Give the transforms their cores and workers.
 
     Args:
         row_rate: The rows per second that the members sustain.
         member_cores: The cores of the plan's CPU devices.
         host_cores: The cores that feed the plan's GPUs.
+        batch_rows: The rows that one batch on each of a member's GPUs has in all, for the member with the most.
     """
     member_rate = row_rate / (stage.rows or 1)
     spare: float = stage.cores
@@ -144,13 +157,18 @@ def plan_transforms(stage: TransformStage, row_rate: float, member_cores: int, h
     worker_capacity = (stage.workers if stage.has_fixed_workers else MAX_TRANSFORM_WORKERS) / stage.seconds
     capacity = min(cpu_capacity, worker_capacity)
     busy_cores = min(member_rate, capacity) * stage.seconds
+    busy_workers = busy_cores
+    if stage.holds_worker:
+        # While one batch computes, the records of the next must already wait.
+        waiting = min(2 * batch_rows / (stage.rows or 1), stage.max_waiting_workers)
+        busy_workers += min(member_rate, capacity) * member_seconds + waiting
     # On shared cores, whichever takes more of the time is the bottleneck.
     takes_most_time = stage.seconds > member_seconds or worker_capacity < cpu_capacity
     return TransformPlan(
         stage=stage,
         cores=math.ceil(min(spare, busy_cores) - 1e-6) if stage.is_local else stage.cores,
         shared_cores=member_cores,
-        workers=stage.count_workers(busy_cores),
+        workers=stage.count_workers(busy_workers),
         member_rate=member_rate,
         capacity=capacity,
         is_bottleneck=capacity < member_rate and takes_most_time,

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import product
 
 from ensemble_operator.planner.model.plan import Plan
-from ensemble_operator.planner.model.problem import Problem
+from ensemble_operator.planner.model.problem import PlanMember, Problem
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.serving import MAX_TRANSFORM_WORKERS
 from ensemble_runtime.errors import EnsembleError
 
+_Solve = Callable[[Problem], list[Plan]]
+_Evaluate = Callable[[Problem, Mapping[tuple[str, str, str], int]], Plan]
+"""Returns the plan of some cells; see `evaluate.given_plan`."""
 
-def solve_with_transforms(problem: Problem, solve: Callable[[Problem], list[Plan]]) -> list[Plan]:
+
+def solve_with_transforms(problem: Problem, solve: _Solve, evaluate: _Evaluate) -> list[Plan]:
     """Solve the matrix, and leave the CPUs to the transforms where that serves more items.
 
     Raises:
@@ -28,8 +33,38 @@ def solve_with_transforms(problem: Problem, solve: Callable[[Problem], list[Plan
             others = [dataclasses.replace(plan, posed=problem) for plan in solve(without_cpus)]
             if others[0].throughput >= plans[0].throughput:
                 plans = others
+    in_place = _plan_in_place(problem, plans[0], solve, evaluate)
+    if in_place is not None:
+        return [in_place]
     _check_rate(plans[0])
     return plans
+
+
+def _plan_in_place(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evaluate) -> Plan | None:
+    """Return the plan in which each worker has every member, if the best one uses only CPUs and that is possible."""
+    assert problem.transform is not None
+    has_only_cpus = all(device.kind is DeviceKind.CPU for device in best.devices)
+    if not problem.transform.allows_in_place or not has_only_cpus:
+        return None
+
+    members = problem.members if problem.transform.shares_calls else tuple(map(_keep_smallest_batch, problem.members))
+    cpus = tuple(device for device in problem.devices if device.kind is DeviceKind.CPU)
+    unfused = dataclasses.replace(problem, devices=cpus, members=members, folds=())
+    try:
+        found = solve(unfused)[0]
+        batch_sizes = {member: batch_size for _, member, batch_size in found.cells}
+        pairs = product(found.devices, batch_sizes)
+        plan = evaluate(unfused, {(device.node, device.name, name): batch_sizes[name] for device, name in pairs})
+        plan = dataclasses.replace(plan, posed=problem, fewest_devices=found.fewest_devices)
+        _check_rate(plan)
+    except EnsembleError:  # a device cannot hold all members, or only shared batches sustain the rate
+        return None
+    return plan if plan.is_in_place else None
+
+
+def _keep_smallest_batch(member: PlanMember) -> PlanMember:
+    profiles = {key: dataclasses.replace(each, points=each.points[:1]) for key, each in member.profiles.items()}
+    return dataclasses.replace(member, profiles=profiles)
 
 
 def _competes_for_cores(plan: Plan) -> bool:

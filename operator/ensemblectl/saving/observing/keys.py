@@ -41,7 +41,8 @@ def describe_keys(
         return layout.model_copy(update={"omitted": ()})
     exact_functions, missed = _probe_further_keys(plain, runs[:_PROBED_RUNS])
     other_keys = sorted(missed.difference(layout.names))[:MAX_JSON_ONLY_KEYS]
-    if plain.definition.omitted_keys:  # the code has run on several sets of keys, so it is written for any
+    # Code that has run on several sets of keys is written for any, and `predict` gets each record as it was sent.
+    if plain.definition.omitted_keys or plain.definition.predict is not None:
         exact_functions = []
     untyped = []
     for column in layout.columns:

@@ -72,3 +72,5 @@ class Observation:
     """The models that `predict` may call."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """See `SaveReport.calls`."""
+    has_list_records: bool = False
+    """Whether each record of `data` was a bare list."""

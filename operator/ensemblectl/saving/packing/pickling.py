@@ -1,8 +1,8 @@
-"""Pickles the user's functions with cloudpickle, together with their own modules, and without the members' weights.
+"""Pickles the user's functions with cloudpickle, together with their own modules.
 
-A module and a member are both reduced to the attributes that the pickled code names. That leaves behind the training
-data and the models that a script holds in its globals. Each attribute may bring further code with further names, so
-pickling repeats until it finds nothing new.
+A module is reduced to the attributes that the pickled code names, and so is a member, unless `predict` calls it. That
+leaves behind the training data and the models that a script holds in its globals. Each attribute may bring further
+code with further names, so pickling repeats until it finds nothing new.
 """
 
 from __future__ import annotations
@@ -15,31 +15,30 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.functions.archive import MODULES_KEY, Header, add_cache
-from ensemble_runtime.functions.layout import Form, Value
-from ensemble_runtime.functions.predict.proxies import PROXIES_KEY, bind_method
+from ensemble_runtime.functions.layout import MODELS_KEY, Form, Value
+from ensemble_runtime.functions.predict.methods import ROUTED_METHODS, bind_method
 from ensemble_runtime.functions.settings import read_settings
 from ensemble_runtime.versions.pins import CLOUDPICKLE
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.reducers import (
-    is_lock,
     reduce_by_reference,
     reduce_compiled_model,
+    reduce_keras_model,
     reduce_threading_object,
+    reduce_torch_wrapper,
     reduce_transformer,
 )
 from ensemblectl.saving.packing.stand_ins import (
-    is_library_method,
     list_replaced_objects,
-    reduce_to_proxy,
     reduce_to_stand_in,
 )
 from ensemblectl.saving.packing.user_code import (
@@ -59,6 +58,14 @@ LARGE_BYTES = 5 * 2**20
 _CACHED_FUNCTION: Any = type(cache(len))
 _MARSHAL_VERSION = 2
 """Later versions depend on reference counts, so equal code would get different digests."""
+_LIBRARY_REDUCERS = (
+    reduce_by_reference,
+    reduce_compiled_model,
+    reduce_keras_model,
+    reduce_threading_object,
+    reduce_torch_wrapper,
+    reduce_transformer,
+)
 _MODULE_ATTRIBUTES = {"__file__", "__package__"}
 
 
@@ -82,8 +89,8 @@ class _Findings:
     packages: set[str] = field(default_factory=set)
     user_modules: dict[str, ModuleType] = field(default_factory=dict)
     """Those that a function imports when it runs."""
-    has_proxies: bool = False
-    """Whether a member becomes a `ModelProxy`, which can be called, and not a `MemberStandIn`."""
+    keeps_models: bool = False
+    """Whether a member stays as it is, and does not become a `MemberStandIn`."""
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -95,12 +102,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, obj: Any) -> Any:
         findings = self._findings
-        if id(obj) in self._members:
-            reduce_member = reduce_to_proxy if findings.has_proxies else reduce_to_stand_in
-            return reduce_member(obj, self._members, findings.names)
-        if findings.has_proxies and is_library_method(obj, self._members):
+        if id(obj) in self._members and not findings.keeps_models:
+            return reduce_to_stand_in(obj, self._members, findings.names)
+        if findings.keeps_models and self._is_routed_method(obj):
             return bind_method, (obj.__self__, obj.__name__)
-        self._reject_lock(obj)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
             return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
         if is_user_module(obj):
@@ -109,7 +114,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
         findings.packages.add(module)
-        for reduce in (reduce_by_reference, reduce_compiled_model, reduce_threading_object, reduce_transformer):
+        for reduce in _LIBRARY_REDUCERS:
             if (reduced := reduce(obj)) is not NotImplemented:
                 return reduced
         reduced = super().reducer_override(obj)
@@ -117,10 +122,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._record_function(obj)
         return reduced
 
-    def _reject_lock(self, obj: object) -> None:
-        """Keep a `predict` with a lock from being split. It is then served whole."""
-        if self._findings.has_proxies and is_lock(obj):
-            raise TypeError("a record could hold this lock while it waits for a member")
+    def _is_routed_method(self, obj: object) -> bool:
+        """Return whether the code has captured a method that a server may replace, and not the model itself."""
+        if not isinstance(obj, MethodType) or id(obj.__self__) not in self._members:
+            return False
+        is_own_attribute = obj.__name__ in getattr(obj.__self__, "__dict__", ())  # its wrapper may hold this method
+        return obj.__name__ in ROUTED_METHODS and not is_own_attribute
 
     def _record_function(self, function: FunctionType) -> None:
         findings = self._findings
@@ -196,8 +203,23 @@ def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has
         modules=tuple(sorted(modules)),
         sources=read_source_lines(findings.functions),
         settings=read_settings([name for name, module in list(sys.modules.items()) if module is not None]),
+        had_gpu=has_gpu_library(),
+        keras_backend=sys.modules["keras"].backend.backend() if _has_keras(modules) else None,
     )
     return Pickled(file.getvalue(), header)
+
+
+def _has_keras(modules: Iterable[str]) -> bool:
+    return any(module.partition(".")[0] == "keras" for module in modules)
+
+
+def has_gpu_library() -> bool:
+    """Return whether the user's code can have used a GPU through torch."""
+    if "torch" not in sys.modules:
+        return False
+    from ensemblectl.saving.reading.cpu_calls import has_gpu  # it imports torch
+
+    return has_gpu()
 
 
 def pickle_objects(
@@ -207,33 +229,34 @@ def pickle_objects(
     *,
     members: Sequence[Model] = (),
     needs_pandas: bool = False,
-    has_proxies: bool = False,
+    keeps_models: bool = False,
 ) -> Pickled:
     """Pickle the objects of an archive.
 
     Args:
         subject: What they are, for messages.
         values: What they receive and return, whose types may need packages too.
-        members: The models whose weights stay out.
+        members: The models, whose weights stay out unless they are kept.
         needs_pandas: Whether they receive a DataFrame.
-        has_proxies: Whether they call the `members`, as `predict` does.
+        keeps_models: Whether they call the `members`, as `predict` does.
 
     Raises:
         SaveError: Something cannot be pickled.
     """
-    replaced = list_replaced_objects(members, has_proxies=has_proxies)
-    names_by_id = {id(model): name for name, model in replaced}
-    if has_proxies:
-        objects = {**objects, PROXIES_KEY: tuple(model for _, model in replaced)}
+    names_by_id = {id(model): name for name, model in list_replaced_objects(members)}
+    if keeps_models:
+        objects = {**objects, MODELS_KEY: {model.name: model.original for model in members}}
+        names_by_id |= {id(model.original): model.name for model in members}
     findings = _Findings(packages={"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])})
-    findings.has_proxies = has_proxies
+    findings.keeps_models = keeps_models
     while True:
         known = len(findings.functions)
         content = {**objects, MODULES_KEY: dict(sorted(findings.user_modules.items()))}
         try:
             _explore(content, findings, names_by_id)
         except Exception as error:  # an object's own methods may raise anything
-            culprits = [name for name, size in _measure_captured(objects, findings, names_by_id) if size is None]
+            sizes = _measure_captured(objects, findings, {} if keeps_models else names_by_id)
+            culprits = [name for name, size in sizes if size is None]
             cause = f"`{culprits[-1]}`" if culprits else "an object that is referred to"
             remedy = "create it within the function, or capture only the values that are needed"
             raise SaveError(f"{subject}: {cause} cannot be pickled ({summarize_error(error)}); {remedy}") from error

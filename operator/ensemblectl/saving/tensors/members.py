@@ -13,7 +13,7 @@ from ensemble_runtime.functions.structures import flatten_arguments
 from ensemble_runtime.functions.values import decode_value
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.chain import count_rows
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble
 from ensemblectl.saving.running.prober import Prober
@@ -52,6 +52,8 @@ def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequ
         return Batching(has_batch_axis=False, is_rowwise=False)
     if any(values.shape[:1] != (1,) for values in alone.leaves):
         return Batching(has_batch_axis=False, is_rowwise=False)
+    if _may_branch_on_values(plain, model, layout, first):
+        return Batching(has_batch_axis=True, is_rowwise=False)
 
     def is_unchanged_beside(others: dict[str, Array]) -> bool:
         batch = concatenate([first, others])
@@ -66,6 +68,22 @@ def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequ
         loud = {name: values * _LOUD_FACTOR if values.dtype.kind == "f" else values for name, values in first.items()}
     is_unchanged = plain.prober.attempt(is_unchanged_beside, loud)  # None if the model accepts no such values
     return Batching(has_batch_axis=True, is_rowwise=is_unchanged is None or is_unchanged)
+
+
+def _may_branch_on_values(plain: PlainEnsemble, model: Model, layout: Value, row: Tensors) -> bool:
+    """Return whether other records' rows could change a network's branch, although no probe takes another one."""
+    if model.kind is not Kind.TORCH or plain.definition.is_batched:  # a batched function shares its batch on purpose
+        return False
+    from ensemblectl.saving.tensors.value_reads import ValueReads  # it imports torch
+
+    reads = ValueReads()
+
+    def predict() -> None:
+        with reads:
+            predict_tensors(plain, model, layout, row)
+
+    plain.prober.attempt(predict)
+    return reads.has_read
 
 
 def _select_similar_rows(first: Tensors, rows: Sequence[Tensors]) -> dict[str, Array]:

@@ -29,10 +29,14 @@ def _dump(model: BaseModel) -> dict[str, Any]:
     return model.model_dump(mode="json", by_alias=True, exclude_defaults=True)
 
 
+def hash_file(path: Path, folder: Path, file_format: str) -> str:
+    """Return the digest of a file, which covers the external weights of an ONNX graph."""
+    return fetch(ModelSource.model_construct(uri=path.absolute().as_uri(), format=file_format), folder).sha256
+
+
 def _locate(path: Path, folder: Path, file_format: str) -> dict[str, str]:
-    """Return the URI and the digest of a file, which covers the external weights of an ONNX graph."""
-    digest = fetch(ModelSource.model_construct(uri=path.absolute().as_uri(), format=file_format), folder).sha256
-    return {"uri": f"file://./{path.relative_to(folder).as_posix()}", "sha256": digest}
+    """Return the URI and the digest of a file."""
+    return {"uri": f"file://./{path.relative_to(folder).as_posix()}", "sha256": hash_file(path, folder, file_format)}
 
 
 def describe_file(path: Path, folder: Path, pins: Sequence[str] = ()) -> dict[str, Any]:
@@ -72,6 +76,7 @@ def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Map
         postprocess=rule is not None and signature.results is not None,
         predict=signature.layout.predict is not None,
         named_results=_has_named_results(signature),
+        exact_results=signature.layout.predict is not None,
         sent_records=not signature.layout.takes_frames,
     )
     return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}

@@ -8,37 +8,30 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.functions.archive import write_entries
-from ensemble_runtime.functions.keras_models import PicklableKerasModel
 from ensemble_runtime.functions.layout import OriginalLayout
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.findings import collect_captures, get_captures
-from ensemblectl.saving.packing.distributions.installed import limit_pins
 from ensemblectl.saving.packing.pickling import pickle_objects
-from ensemblectl.saving.reading.definition import Definition, Kind, Model
+from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.writing.folder import ORIGINALS
 from ensemblectl.saving.writing.manifest import describe_file
 
 
-def _write_originals(folder: Path, models: Sequence[Model], digests: Mapping[str, dict[str, str]]) -> tuple[str, ...]:
-    """Write the file, and return the pins that loading it needs. `digests` are by the name of each model.
+def _write_originals(folder: Path, models: Sequence[Model], digests: Mapping[str, dict[str, str]]) -> None:
+    """Write the file. `digests` are by the name of each model.
 
     Raises:
         SaveError: A model cannot be pickled.
     """
-    pins: dict[str, None] = {}
     with zipfile.ZipFile(folder / ORIGINALS, "w") as archive:
         for index, model in enumerate(models):
             objects = {"model": model.unwrapped}
-            if model.kind is Kind.KERAS:
-                objects["model"] = PicklableKerasModel(model.keras, model.unwrapped)
             if model.preprocess is not None:
                 objects["preprocess"] = model.preprocess
             pickled = pickle_objects(f"member '{model.name}'", objects, [])
             own_digests = digests.get(model.name, {})
             layout = OriginalLayout(name=model.name, digests=own_digests, widens_halves=model.widens_halves)
             write_entries(archive, f"{index}/", pickled.header, layout, pickled.content)
-            pins |= dict.fromkeys(pickled.header.pins)
-    return tuple(pins)
 
 
 def write_stage_originals(
@@ -60,15 +53,3 @@ def write_stage_originals(
         return None
     warnings += [warning for warning in captures.list_warnings() if warning not in get_captures().list_warnings()]
     return describe_file(folder / ORIGINALS, folder)
-
-
-def write_predict_originals(
-    folder: Path, definition: Definition, models: Sequence[Model], members: Sequence[Mapping[str, Any]]
-) -> dict[str, Any]:
-    """Return the entry of the file for `predict`, which has all `models`, whether they are planned or not."""
-    assert definition.predict is not None
-    digests: dict[str, dict[str, str]] = {}
-    for call, member in zip(definition.predict.calls, members, strict=True):
-        digests.setdefault(call.model, {})[member["name"]] = member["model"]["sha256"]
-    pins = _write_originals(folder, models, digests)
-    return describe_file(folder / ORIGINALS, folder, limit_pins(pins))

@@ -11,7 +11,7 @@ from ensemble_runtime.compare.samples import Samples, write_samples
 from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE
 from ensemble_runtime.functions.archive import write_archive
-from ensemble_runtime.functions.layout import CLASSES_KEY, Form, Leaf, Structure, Value
+from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Form, Leaf, Structure, Value
 from ensemble_runtime.tables.frames import has_pandas_values
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names
@@ -23,8 +23,8 @@ from ensemblectl.saving.tensors.matrices import has_sparse_rows
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writers.stored import StoredMember
 from ensemblectl.saving.writing.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
-from ensemblectl.saving.writing.manifest import build_spec, describe_file, format_manifest
-from ensemblectl.saving.writing.originals import write_predict_originals, write_stage_originals
+from ensemblectl.saving.writing.manifest import build_spec, describe_file, format_manifest, hash_file
+from ensemblectl.saving.writing.originals import write_stage_originals
 from ensemblectl.saving.writing.samples import build_samples
 from ensemblectl.saving.writing.storing import store_member
 
@@ -65,8 +65,10 @@ class FolderWriter:
         warnings: list[str],
     ) -> dict[str, Any]:
         """Write the functions, and return the manifest's spec without `verification`."""
-        files = {FUNCTIONS_ROLE: self._write_functions(warnings)} if self.signature.has_transform else {}
+        files = {FUNCTIONS_ROLE: self._write_functions(members, warnings)} if self.signature.has_transform else {}
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
+        if self.observation.has_list_records:
+            spec["transforms"][0]["options"]["listRecords"] = True
         originals = self._write_originals(spec["members"], warnings)
         if originals is not None:
             spec["transforms"][0]["files"][ORIGINALS_ROLE] = originals
@@ -91,7 +93,7 @@ class FolderWriter:
     def _write_originals(self, members: Sequence[Mapping[str, Any]], warnings: list[str]) -> dict[str, Any] | None:
         definition = self.observation.plain.definition
         if definition.predict is not None:
-            return write_predict_originals(self.folder, definition, self.observation.originals, members)
+            return None  # the function's pickle has them
         has_only_estimators = all(model.is_bare_estimator for model in definition.models)
         # A vocabulary may outgrow its rows later, and no file can be added in place.
         has_fixed_sizes = has_only_estimators and not has_sparse_rows(self.signature.layout)
@@ -99,9 +101,9 @@ class FolderWriter:
             return None
         return write_stage_originals(self.folder, definition, members, warnings)
 
-    def _write_functions(self, warnings: list[str]) -> dict[str, Any]:
+    def _write_functions(self, members: Sequence[StoredMember], warnings: list[str]) -> dict[str, Any]:
         definition = self.observation.plain.definition
-        layout = self.signature.layout
+        layout = self._add_digests(members)
         objects = {
             "preprocess": [each.function for each in definition.functions],
             definition.last_function: definition.combine,
@@ -119,13 +121,21 @@ class FolderWriter:
             "the functions",
             objects,
             values,
-            members=self.observation.originals or definition.models,
-            has_proxies=definition.predict is not None,
+            members=definition.models if definition.predict is None else self.observation.originals,
+            keeps_models=definition.predict is not None,
             needs_pandas=needs_pandas,
         )
         for name, size in pickled.large_objects.items():
-            warnings.append(
-                f"the functions capture `{name}` ({size / 2**20:,.0f} MiB), which each transform worker holds"
-            )
+            warnings.append(f"the functions capture `{name}` ({size / 2**20:,.0f} MiB), which each replica holds")
         write_archive(self.folder / FUNCTIONS, pickled.header, layout, pickled.content)
         return describe_file(self.folder / FUNCTIONS, self.folder, pickled.header.pins)
+
+    def _add_digests(self, members: Sequence[StoredMember]) -> EnsembleLayout:
+        """Return the layout, with which a server of `predict` notices that a member's file has been replaced."""
+        layout = self.signature.layout
+        if layout.predict is None:
+            return layout
+        digests = {}
+        for member, stored in zip(layout.members, members, strict=True):
+            digests[member.member] = hash_file(stored.path, self.folder, stored.source["format"])
+        return layout.model_copy(update={"predict": layout.predict.model_copy(update={"digests": digests})})

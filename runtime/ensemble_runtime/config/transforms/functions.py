@@ -9,6 +9,8 @@ from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, Tra
 FUNCTIONS_ROLE = "functions"
 RESULTS_ROLE = "results"
 ORIGINALS_ROLE = "originals"
+LIST_KEY = "input"
+"""The key of each record that is a bare list."""
 
 
 class FunctionsOptions(TransformOptions):
@@ -31,6 +33,8 @@ class FunctionsOptions(TransformOptions):
     predict: bool = Field(False, description="One function calls the members, and returns the results.")
     named_results: bool = Field(False, description="`predict` returns a mapping, so even a single output has its name.")
     sent_records: bool = Field(False, description="The functions get the records of a JSON request as they were sent.")
+    exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
+    list_records: bool = Field(False, description="Each record is a bare list, which the only input holds.")
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""

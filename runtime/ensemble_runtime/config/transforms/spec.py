@@ -8,10 +8,11 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import Field, StringConstraints, ValidationError, WithJsonSchema
 
-from ensemble_runtime.config.base import Name, ObjectName, Schema, Sha256, optional
+from ensemble_runtime.config.base import Hosting, Name, ObjectName, Schema, Sha256, optional
 from ensemble_runtime.config.combination import Combination, FieldError
 from ensemble_runtime.config.member import Member, ModelSource, Pin, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
@@ -174,6 +175,16 @@ def runs_records(ensemble: Transformable) -> bool:
     """Return whether the only transform is a `RecordTransform`: saved functions whose tasks are single records."""
     options = find_functions_options(ensemble)
     return options is not None and not options.batched and len(ensemble.transforms or ()) == 1
+
+
+def can_run_in_place(ensemble: Transformable) -> bool:
+    """Return whether the workers could compute the members themselves, because no setting needs the combiner."""
+    options = find_functions_options(ensemble)
+    if options is None or not runs_records(ensemble) or not options.reads_members:
+        return False
+    needs_combiner = ensemble.combination.rule != TRANSFORM_RULE or ensemble.serving.quorum is not None
+    needs_processes = any(member.partition is not None for member in ensemble.members)
+    return not needs_combiner and not needs_processes and ensemble.serving.hosting is Hosting.PER_CELL
 
 
 def has_postprocess(ensemble: Transformable) -> bool:

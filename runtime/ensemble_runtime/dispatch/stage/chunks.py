@@ -157,8 +157,7 @@ def record_unknown_categories(chunk: Chunk, *, is_batched: bool) -> None:
 
 
 def _find_owner(chunk: Chunk, row: int) -> Task | None:
-    """Return the task whose item has made a row, unless that is unknown or has ended."""
+    """Return the task whose item has made a row, unless that has ended."""
     if not chunk.task.is_group:
         return chunk.task
-    position = chunk.owners[row]
-    return None if position is None else chunk.task.job.records.get(position)
+    return chunk.task.job.records.get(chunk.owners[row])

@@ -1,11 +1,11 @@
 """Forms groups of the small records that wait for saved record functions.
 
-A task costs several messages, thread hand-offs and a lease, which is more than most functions and small members cost.
-A group pays that once. It is a job with one task, whose records keep their own requests, timeouts and errors. If the
+A task costs several messages, and with cells a lease, which is more than most functions and small members cost. A
+group pays that once. It is a job with one task, whose records keep their own requests, timeouts and errors. If the
 group itself fails, each record starts again alone.
 
-A record waits for a worker, so groups grow with the workers' load. If the members share the CPUs with the workers, a
-`RequestCollector` also limits the small groups in flight. A client that is alone never waits.
+A record waits for a worker, so groups grow with the workers' load. If its records share a call of members on the
+workers' CPUs, a `RequestCollector` also limits the small groups in flight. A client that is alone never waits.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.collection_limits import has_plain_requests
 from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS, CollectionLimits, RequestCollector
 from ensemble_runtime.dispatch.port import Outcome
@@ -27,25 +28,22 @@ from ensemble_runtime.shm.transform_table import TransformTable
 _MAX_RECORDS = 64
 _MAX_RECORD_BYTES = 2**16
 _MAX_GROUP_SECONDS = 0.05
-"""The CPU time of a group in its worker. Its first record waits that long for its last."""
-_MAX_WORKER_RECORDS = 256
-"""A record of `predict` holds a thread while it waits for the members."""
-_INITIAL_RECORD_SECONDS = 0.005
-_MEASURED_RECORDS = 16
-_BUSY_FACTOR = 2
-"""A worker gets its next group after this multiple of the last one's CPU time, even if the members are slower."""
+"""The time of a group's code in its worker. Its last record waits that long for the others."""
+_MEASURED_RECORDS = 8
 
 
 class RecordGrouper:
     """Chooses the records of the next groups, and their workers."""
 
-    def __init__(self, config: RuntimeConfig, queue: TaskQueue, table: TransformTable) -> None:
+    def __init__(self, config: RuntimeConfig, queue: TaskQueue, table: TransformTable, worker_set: int) -> None:
         self.next_start = math.inf
         """After `assign`: the time at which the records that wait for others start, unless something changes."""
         self._collector = _create_collector(config)
         self._queue = queue
         self._table = table
-        self._record_seconds = _INITIAL_RECORD_SECONDS
+        self._worker_set = worker_set
+        self._record_seconds = math.inf
+        """Until some records have been measured, each starts alone."""
         self._counted_records = 0
         self._counted_nanoseconds = 0
 
@@ -54,12 +52,13 @@ class RecordGrouper:
         self._measure_records()
         job = next(self._queue.iterate_jobs(), None)
         is_fast = 2 * self._record_seconds <= _MAX_GROUP_SECONDS
-        return is_fast and job is not None and _can_join_group(job)
+        takes_groups = bool(self._table.takes_groups[self._worker_set])
+        return is_fast and takes_groups and job is not None and _can_join_group(job)
 
     def assign(self, workers: Sequence[WorkerConnection], now: float) -> Iterator[tuple[list[Task], WorkerConnection]]:
         """Remove and yield records with their worker. A long queue is divided among the available workers."""
         self.next_start = math.inf
-        available = [worker for worker in workers if _is_available(worker, now)]
+        available = [worker for worker in workers if not worker.tasks]
         while available and self.has_small_record():
             size = self._choose_size(len(available), now)
             if not size:
@@ -67,9 +66,7 @@ class RecordGrouper:
             records = self._take_records(min(size, self._max_records))
             if self._collector is not None:
                 self._collector.record_start({record.job for record in records}, len(records))
-            worker = available.pop(0)
-            worker.busy_until = now + _BUSY_FACTOR * len(records) * self._record_seconds
-            yield records, worker
+            yield records, available.pop(0)
 
     def record_end(self, job: Job, other_requests: int, now: float) -> None:
         """See `RequestCollector.record_end`."""
@@ -110,18 +107,19 @@ class RecordGrouper:
         return records
 
     def _measure_records(self) -> None:
-        records = sum(self._table.items) - self._counted_records
+        records = sum(self._table.finished_records) - self._counted_records
         if records < _MEASURED_RECORDS:
             return
-        nanoseconds = sum(self._table.cpu_nanoseconds) - self._counted_nanoseconds
-        # A record is counted at its start, and its time later, so one interval alone would be too noisy.
-        self._record_seconds = (self._record_seconds + max(1, nanoseconds) / 1e9 / records) / 2
+        nanoseconds = sum(self._table.code_nanoseconds) - self._counted_nanoseconds
+        seconds = max(1, nanoseconds) / 1e9 / records
+        self._record_seconds = seconds if self._record_seconds == math.inf else (self._record_seconds + seconds) / 2
         self._counted_records += records
         self._counted_nanoseconds += nanoseconds
 
 
 def _create_collector(config: RuntimeConfig) -> RequestCollector | None:
-    if not has_plain_requests(config):
+    options = find_functions_options(config)
+    if not has_plain_requests(config) or options is None or options.predict:
         return None
     # With fewer groups, a worker or a device would be idle while records wait.
     groups = max(config.transform_worker_count, len(config.devices))
@@ -130,17 +128,6 @@ def _create_collector(config: RuntimeConfig) -> RequestCollector | None:
 
 def _count_unstarted(jobs: Sequence[Job]) -> int:
     return sum(len(job.unstarted) for job in jobs)
-
-
-def _is_available(worker: WorkerConnection, now: float) -> bool:
-    if not worker.tasks:
-        return True
-    if now < worker.busy_until or worker.is_preprocessing:
-        return False
-    records = 0
-    for task in worker.tasks.values():
-        records += max(1, len(task.job.records)) * (_MAX_RECORDS if task.is_bulk else 1)  # many rows need much memory
-    return records < _MAX_WORKER_RECORDS
 
 
 def _can_join_group(job: Job) -> bool:

@@ -74,7 +74,8 @@ class TransformStage:
         self._published_requests = arena.transforms.requests
         self._gateway = gateway
         self._published_requests[gateway] = 0
-        self.schedulers = [StageScheduler(arena, loop, self.max_items, self._budget) for _ in range(WORKER_SETS)]
+        create_scheduler = partial(StageScheduler, arena, loop, self.max_items, self._budget, gateway)
+        self.schedulers = list(map(create_scheduler, range(WORKER_SETS)))
         """By set of workers. A candidate that hangs therefore holds back no request of the current version."""
         self.schedulers[0].share_memory_budget(self.schedulers[1])
         loop.add_reader(link.gateway_end.fileno(), self._accept_worker, arena, link)

@@ -21,6 +21,7 @@ from ensemble_runtime.config.transforms.spec import (
     has_postprocess,
     is_batched,
     keeps_outputs,
+    runs_records,
 )
 from ensemble_runtime.dispatch.collection_limits import can_group_records
 from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS
@@ -61,8 +62,8 @@ from ensemble_runtime.shm.transform_channel import (
     Reply,
     ends_task,
 )
-from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
-from ensemble_runtime.transforms.records import WorkerBusyError
+from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError, Tensors
+from ensemble_runtime.transforms.records import UNKNOWN_CATEGORIES
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +71,8 @@ _CAPACITY_POLL_SECONDS = 0.005
 """The rows of cancelled requests become free without a callback."""
 _EXIT_POLL_SECONDS = 0.5
 _REAP_POLL_SECONDS = 0.02
+_DROP_SECONDS = 0.25
+"""A record that only waits for the cells confirms a `Drop` within this time."""
 _MEMBER_TIMEOUT_GRACE = 0.15
 """The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
 _VERDICTS: dict[type[EnsembleError], Verdict] = {
@@ -81,12 +84,22 @@ _VERDICTS: dict[type[EnsembleError], Verdict] = {
 class StageScheduler:
     """The state machine for one set of workers. All methods run on the gateway's event loop, and none blocks."""
 
-    def __init__(self, arena: Arena, loop: asyncio.AbstractEventLoop, max_rows: int, max_result_bytes: int) -> None:
+    def __init__(
+        self,
+        arena: Arena,
+        loop: asyncio.AbstractEventLoop,
+        max_rows: int,
+        max_result_bytes: int,
+        gateway: int = 0,
+        worker_set: int = 0,
+    ) -> None:
         """`max_result_bytes` limits the results of a request with several items."""
         config = arena.config
         self.jobs: dict[ItemLease, Job] = {}
         """The requests that have no outcome yet."""
         self._table = arena.transforms
+        self._gateway = gateway
+        self._unknown_categories = arena.gateway_tables.unknown_categories
         self._has_categories = arena.gateway_tables.unknown_categories.is_used
         self._loop = loop
         self._max_result_bytes = max_result_bytes
@@ -98,11 +111,14 @@ class StageScheduler:
         self.slice_rows = min(max(LARGE_REQUEST_ROWS, self._window.chunk_rows), max_rows)
         """The rows of a table that are in a batched transform or in the members at a time."""
         self._max_merged_rows = count_merged_rows(config, self.slice_rows)
-        self._queue = TaskQueue()
+        self._runs_records = runs_records(config)
+        self._queue = TaskQueue(is_one_at_a_time=self._runs_records)
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
         self._batcher = JobBatcher(arena, max_rows) if self._is_batched else None
-        self._grouper = RecordGrouper(config, self._queue, self._table) if can_group_records(config) else None
+        self._grouper = None
+        if can_group_records(config):
+            self._grouper = RecordGrouper(config, self._queue, self._table, worker_set)
         functions = find_functions_options(config)
         self._has_predict = functions is not None and functions.predict
         self._collection_timer: asyncio.TimerHandle | None = None
@@ -252,10 +268,8 @@ class StageScheduler:
             if assignment is None:
                 return
             self._start_task(*assignment)
-        times = [worker.busy_until for worker in workers if worker.busy_until > now]
-        next_start = min([grouper.next_start, *times])
-        if next_start < math.inf:
-            delay = next_start - now + TIMER_RESOLUTION_SECONDS
+        if grouper.next_start < math.inf:
+            delay = grouper.next_start - now + TIMER_RESOLUTION_SECONDS
             self._collection_timer = self._loop.call_later(delay, self._request_step)
 
     def _end_records(self, group: Job, answered: Answered) -> None:
@@ -267,9 +281,20 @@ class StageScheduler:
             if isinstance(outcome, EnsembleError):
                 self._handle_error(record, outcome)
             else:
-                self._finish_task(record, TaskResult(outcome))
+                self._finish_task(record, TaskResult(self._take_unknown_categories(record, outcome)))
         if not group.records:
             self._remove_job(group)
+
+    def _take_unknown_categories(self, record: Task, result: Tensors) -> Tensors:
+        """Return a result without the unknown categories of members that have run in place, and record those."""
+        if UNKNOWN_CATEGORIES not in result:
+            return result
+        job = record.job
+        if not job.options.is_background:
+            for member, column in result[UNKNOWN_CATEGORIES].tolist():
+                self._unknown_categories.count(member, column, self._gateway)
+                job.lease.unknown_categories.setdefault(member, {}).setdefault(column, []).append(record.first_item)
+        return {name: values for name, values in result.items() if name != UNKNOWN_CATEGORIES}
 
     def _dissolve_group(self, records: dict[int, Task], outcome: Outcome) -> None:
         for record in records.values():
@@ -302,6 +327,7 @@ class StageScheduler:
 
     def _start_task(self, task: Task, worker: WorkerConnection) -> None:
         task.state = TaskState.SPLITTING
+        task.started_at = self._loop.time()
         worker.tasks[task.number] = task
         self._worker_of[task] = worker
         job = task.job
@@ -340,10 +366,7 @@ class StageScheduler:
         self._end_job(task.job, Outcome(verdict, {}, message=message, item=item))
 
     def _handle_error(self, task: Task, error: EnsembleError, item: int | None = None) -> None:
-        if isinstance(error, WorkerBusyError) and not task.is_group:
-            self._restart_task(task)
-        else:
-            self._fail_task(task, _VERDICTS.get(type(error), Verdict.TRANSFORM_FAILED), str(error), item)
+        self._fail_task(task, _VERDICTS.get(type(error), Verdict.TRANSFORM_FAILED), str(error), item)
 
     def _abandon_task(self, task: Task) -> None:
         task.state = TaskState.ENDED
@@ -362,14 +385,18 @@ class StageScheduler:
     def _watch_dropped_task(self, task: Task, worker: WorkerConnection) -> None:
         """Have the worker killed if the task's current step never returns.
 
-        A step within the server's timeout is healthy, however early its client has disconnected. The worker also holds
-        the items of other clients.
+        A step within the server's timeout is healthy, however early its client has disconnected. The worker may also
+        hold the items of other clients.
         """
         job = task.job
         serving = job.pipeline.config.serving
-        deadline = job.arrival + serving.timeout_ms / 1000
-        remaining = max(0.0, deadline - self._loop.time())
-        task.drop_timer = self._loop.call_later(remaining + serving.patience, self._report_hung_worker, worker)
+        timeout = serving.timeout_ms / 1000
+        if self._runs_records:  # nothing else interrupts a record, and its worker has no other task
+            deadline = task.started_at + timeout + _DROP_SECONDS
+        else:
+            deadline = max(job.arrival + timeout, self._loop.time()) + serving.patience
+        delay = max(deadline - self._loop.time(), _DROP_SECONDS)
+        task.drop_timer = self._loop.call_later(delay, self._report_hung_worker, worker)
 
     def _report_hung_worker(self, worker: WorkerConnection) -> None:
         self._table.hung_pids[worker.worker] = worker.pid
@@ -563,7 +590,6 @@ class StageScheduler:
         self._request_step()
         if ends_task(reply):
             self._detach_task(task)
-            worker.record_end(reply)
         if task.state is TaskState.ENDED:
             return
         match reply:
@@ -580,7 +606,8 @@ class StageScheduler:
                 self._release_chunk(task.chunks[0])
                 self._set_progress(task, reply.progress)
             case Finished() if reply.result is not None:
-                self._finish_task(task, read_result(task, reply.result, is_batched=self._is_batched))
+                tensors = self._take_unknown_categories(task, reply.result)
+                self._finish_task(task, read_result(task, tensors, is_batched=self._is_batched))
             case Answered():
                 self._end_records(task.job, reply)
             case Failed():

@@ -101,6 +101,8 @@ class Task:
     inputs: Tensors
     """Kept until the end, in case the worker dies."""
     state: TaskState = TaskState.QUEUED
+    started_at: float = 0.0
+    """The time at which its worker got it, on the event loop's clock."""
     has_crashed: bool = False
     """Whether a worker died while it had this task. The task is then retried alone."""
     was_killed: bool = False
@@ -162,7 +164,7 @@ class Chunk:
     """See `Offer.needs_members`."""
     only: tuple[str, ...] | None = None
     """See `Offer.only`."""
-    owners: Sequence[int | None] = ()
+    owners: Sequence[int] = ()
     """See `Offer.owners`."""
     state: ChunkState = ChunkState.FILLING
     missing: Collection[str] = ()

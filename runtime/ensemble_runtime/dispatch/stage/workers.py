@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple, cast
 
 from ensemble_runtime.dispatch.stage.tasks import Job, Task, TaskState
-from ensemble_runtime.shm.transform_channel import Command, Failed, FrameDecoder, Reply, encode_frame
-from ensemble_runtime.transforms.records import WorkerBusyError
+from ensemble_runtime.shm.transform_channel import Command, FrameDecoder, Reply, encode_frame
 
 _MAX_TASKS = 64
 """The items in one worker. Most of them only wait for their rows."""
@@ -45,10 +44,6 @@ class WorkerConnection(asyncio.Protocol):
         self.tasks: dict[int, Task] = {}
         """The tasks whose end the worker has not reported, by number."""
         self.is_lost = False
-        self.is_stalled = False
-        """Whether it has returned a task because another one does not end. It gets none until it is empty."""
-        self.busy_until = 0.0
-        """The time by which it should have finished its latest group of records; see `groups`."""
         self._on_reply = on_reply
         self._on_lost = on_lost
         self._decoder = FrameDecoder()
@@ -63,11 +58,6 @@ class WorkerConnection(asyncio.Protocol):
     def is_retrying(self) -> bool:
         """Whether it has a task during which another worker has died."""
         return any(task.has_crashed for task in self.tasks.values())
-
-    def record_end(self, reply: Reply) -> None:
-        """Update `is_stalled` with the last reply of a task that has left `tasks`."""
-        is_returned = isinstance(reply, Failed) and isinstance(reply.error, WorkerBusyError)
-        self.is_stalled = bool(self.tasks) and (self.is_stalled or is_returned)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See `asyncio.Protocol`."""
@@ -104,7 +94,9 @@ Assignment = tuple[Task, WorkerConnection]
 class TaskQueue:
     """The tasks that wait for a worker. Requests of equal priority take turns, item by item."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_one_at_a_time: bool = False) -> None:
+        """With `is_one_at_a_time`, a worker gets a task only if it has none."""
+        self._max_tasks = 1 if is_one_at_a_time else _MAX_TASKS
         self._jobs: dict[int, dict[Job, None]] = {}
         """By priority: an ordered set."""
         self._retries: deque[Task] = deque()
@@ -142,7 +134,7 @@ class TaskQueue:
     def assign_retries(self, workers: list[WorkerConnection]) -> tuple[list[Assignment], list[WorkerConnection]]:
         """Remove and return the retries that can start, and the workers that are left for others, by their load."""
         assigned = []
-        workers = [worker for worker in workers if not (worker.is_retrying or worker.is_stalled)]
+        workers = [worker for worker in workers if not worker.is_retrying]
         workers.sort(key=lambda worker: len(worker.tasks))
         while self._retries and workers:
             if self._retries[0].state is TaskState.ENDED:
@@ -178,6 +170,7 @@ class TaskQueue:
 
     def _choose(self, workers: list[WorkerConnection]) -> tuple[Job, WorkerConnection] | None:
         """Return the first job whose next task can start, and the least loaded worker."""
+        workers = [worker for worker in workers if len(worker.tasks) < self._max_tasks]
         loads = {worker: self._measure_load(worker) for worker in workers}
         available = [worker for worker in workers if self._has_capacity(loads[worker])]
         if not available:
@@ -196,4 +189,4 @@ class TaskQueue:
         return _Load(heavy, len(splitting), len(worker.tasks))
 
     def _has_capacity(self, load: _Load) -> bool:
-        return load.heavy < _MAX_HEAVY and load.splitting < _MAX_SPLITTING and load.tasks < _MAX_TASKS
+        return load.heavy < _MAX_HEAVY and load.splitting < _MAX_SPLITTING and load.tasks < self._max_tasks

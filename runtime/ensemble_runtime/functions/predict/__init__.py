@@ -1,8 +1,11 @@
-"""Runs a function that calls its models itself, any number of times.
+"""Runs a function that calls its models itself, on its real objects, for one record at a time.
 
-In the pickled function, a `proxies.ModelProxy` takes the place of each named model. It passes each call to the
-`router` of its thread, which sends one that fits to the members, and runs any other on the original model. Each record
-has one of the `threads`, which waits in that call. Only one runs at a time, so the code need not be thread-safe.
+The function and its models are one pickle. `methods` replaces only the methods that have a member, and passes their
+calls to the `router`. A member computes a call only if all of these hold, and otherwise the model's own method does:
 
-A function that cannot be split is a member itself; see `whole`.
+- The model is as the member was built from it (`state`).
+- The member gets arguments that equal the function's (`arguments` and `routes`).
+- The worker's `Members` choose it. They also decide which calls run on both, to be compared.
+
+`released` loads the folders of release 0.8.0, and `whole` has the member of a function whose own code needs a GPU.
 """

@@ -8,8 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.functions.layout import Form, MemberLayout, PlannedCall
+from ensemble_runtime.config import ColumnType
+from ensemble_runtime.functions.layout import Form, Leaf, MemberLayout, PlannedCall
+from ensemble_runtime.functions.records import is_null
 from ensemble_runtime.functions.structures import find_form, flatten_arguments, to_array
+from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
+from ensemble_runtime.tables.frames import get_null, list_categories
+
+_NUMBER_KINDS = "biuf"
 
 
 def bind_arguments(call: PlannedCall, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -37,7 +43,8 @@ def check_leaves(member: MemberLayout, arguments: Any) -> None:
     Raises:
         TypeError: The member would get another type or fewer digits than the original model, or cut off a gradient.
     """
-    _, leaves = flatten_arguments(arguments)
+    is_one_leaf = find_form(arguments) is not None
+    leaves = [arguments] if is_one_leaf else flatten_arguments(arguments)[1]
     if needs_gradients(leaves):
         raise TypeError("a gradient would have to cross the call")
     if member.arguments.is_serialized:
@@ -48,10 +55,52 @@ def check_leaves(member: MemberLayout, arguments: Any) -> None:
         has_dtype = leaf.form in (Form.ARRAY, Form.SPARSE, Form.TORCH) and member.call.float_dtype is None
         if has_dtype and not np.can_cast(_get_dtype(value), leaf.dtype):
             raise TypeError(f"got {value.dtype}, expected {leaf.dtype}")
+        if leaf.form is Form.FRAME:
+            _check_columns(leaf, value)
+
+
+def _check_columns(leaf: Leaf, frame: Any) -> None:
+    """The member gets a DataFrame with the sample's dtypes and nulls, so the function's must have those too."""
+    dtypes = frame.dtypes.tolist()
+    if not leaf.columns:
+        if any(dtype.kind not in _NUMBER_KINDS for dtype in dtypes):
+            raise TypeError("got a column that is not numeric")
+        return
+
+    for column, dtype in zip(leaf.columns, dtypes, strict=False):
+        holds_numbers = column.tensor.endswith(NUMBERS_SUFFIX) and column.dtype not in ("category", "object")
+        if holds_numbers and dtype.kind in _NUMBER_KINDS:
+            continue
+        if _name_family(dtype) != _name_family(column.dtype):
+            raise TypeError(f"got {dtype} for '{column.name}', expected {column.dtype}")
+        if column.dtype == "object" and not _has_equal_objects(column, frame[column.name].tolist()):
+            raise TypeError(f"got another type or another null for '{column.name}' than for the sample")
+        has_fixed_categories = column.categories is not None and not column.extends_categories
+        if has_fixed_categories and dtype.categories.tolist() != list(list_categories(column)):
+            raise TypeError(f"got other categories for '{column.name}' than for the sample")
+
+
+def _name_family(dtype: Any) -> str:
+    """Return the name of a dtype without its unit, its time zone and its storage."""
+    return str(dtype).partition("[")[0]
+
+
+def _has_equal_objects(column: Column, values: list[Any]) -> bool:
+    """Return whether objects keep their type. An imputer, for one, treats None and NaN differently."""
+    is_text = column.type is ColumnType.TEXT and column.value_type is None
+    for value in values:
+        if is_null(value):
+            if type(value) is not type(get_null(column)):
+                return False
+        elif column.value_type is None and isinstance(value, str) != is_text:
+            return False
+    return True
 
 
 def _get_dtype(value: Any) -> Any:
-    return value.dtype if isinstance(value.dtype, np.dtype) else to_array(value).dtype
+    """The `values` of a DataFrame with numbers and Booleans are objects, which libraries read as numbers."""
+    is_plain = isinstance(value.dtype, np.dtype) and not value.dtype.hasobject
+    return value.dtype if is_plain else to_array(value).dtype
 
 
 def needs_gradients(leaves: Sequence[Any]) -> bool:

@@ -1,76 +1,38 @@
-"""Sends the calls of one record to the members if they fit, and otherwise to the original models."""
+"""Runs each routed call on its member, on the model's own method, or on both."""
 
 from __future__ import annotations
 
+import math
+import os
+import threading
 from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from ensemble_runtime.config.transforms.base import format_member_output
-from ensemble_runtime.devices.placement import Placement, apply_placement
-from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, PlannedCall
-from ensemble_runtime.functions.predict.arguments import bind_arguments, check_leaves
-from ensemble_runtime.functions.predict.proxies import Router
-from ensemble_runtime.functions.rows import RowCodec, UnfitRowsError
-from ensemble_runtime.transforms.base import Tensors, TransformError
-from ensemble_runtime.transforms.chain import count_rows
-from ensemble_runtime.transforms.records import MemberCall
+from ensemble_runtime.functions.predict.methods import Method, route_method
+from ensemble_runtime.functions.predict.routes import Route
+from ensemble_runtime.functions.predict.state import ModelState
+from ensemble_runtime.functions.structures import flatten_output, to_array
+from ensemble_runtime.transforms.base import Array, Tensors
+from ensemble_runtime.transforms.records import CallSample, MemberCall, Members, Place, are_equal_rows
 
 _MAX_SHARED_CALLS = 256
 """A loop over folds may be around one over flips or windows, whose outputs then wait for the next fold."""
+_UNFIT: Any = object()
 
-LoadOriginal = Callable[[str], tuple[Mapping[str, Any], Placement]]
-"""Returns the pickled objects of a model, and the placement of its calls."""
-
-
-class OriginalUnavailable(BaseException):
-    """An original model cannot be loaded. It is not an `Exception`, for which the code may return a default."""
+Arguments = tuple[Any, ...]
+Keywords = dict[str, Any]
 
 
-@dataclass(frozen=True)
-class Route:
-    """A planned call and its member."""
+class ReplacedModelError(BaseException):
+    """Only the own method could compute a call, but the user has replaced the member's file.
 
-    call: PlannedCall
-    function: FunctionLayout
-    member: MemberLayout
-    siblings: tuple[str, ...]
-    """The members that have always had the same arguments in the sample, with this one."""
-
-
-class Routes:
-    """The planned calls of an ensemble."""
-
-    def __init__(self, layout: EnsembleLayout, codec: RowCodec) -> None:
-        assert layout.predict is not None
-        self.codec = codec
-        self.member_count = len(layout.members)
-        self._routes: dict[tuple[str, str], list[Route]] = {}
-        pairs = list(zip(layout.predict.calls, layout.members, strict=True))
-        self._needs_single_rows = {call.function for call, member in pairs if member.runs_alone}
-        for call, member in pairs:
-            siblings = tuple(other.member for other_call, other in pairs if other_call.function == call.function)
-            route = Route(call, layout.functions[call.function], member, siblings)
-            self._routes.setdefault((call.model, call.method), []).append(route)
-
-    def find(
-        self, name: str, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> tuple[Route, Tensors] | None:
-        """Return the route and the rows of a call, or None if it fits no member."""
-        for route in self._routes.get((name, method), ()):
-            with suppress(TypeError, UnfitRowsError):
-                arguments = bind_arguments(route.call, args, kwargs)
-                check_leaves(route.member, arguments)
-                rows = self.codec.encode_arguments(route.function, arguments)
-                if route.function.arguments.is_serialized:
-                    rows = self.codec.pad_serialized(rows)
-                count = count_rows(rows)
-                takes_batches = route.call.function not in self._needs_single_rows
-                if count == 1 or (count > 1 and takes_batches):
-                    return route, rows
-        return None
+    It is not an `Exception`, for which the code may return a default.
+    """
 
 
 @dataclass(eq=False)
@@ -81,75 +43,143 @@ class _SharedCall:
     """The members whose outputs the code has not asked for yet."""
 
 
-class OriginalRouter(Router):
-    """Runs every call on the original models."""
+@dataclass(eq=False)
+class RecordCalls:
+    """The calls of one run of the function."""
 
-    def __init__(self, load: LoadOriginal) -> None:
-        super().__init__()
-        self._load = load
-        self._kept: dict[str, Any] = {}
-        """The touched models. Loading one again would lose the code's changes."""
+    members: Members
+    replaced: Collection[str] = ()
+    """The members whose files were not built from the models, and whose outputs therefore define the result."""
+    has_used_members: bool = False
+    shared: deque[_SharedCall] = field(default_factory=partial(deque, maxlen=_MAX_SHARED_CALLS))
+    pid: int = field(default_factory=os.getpid)
 
-    def call_model(self, name: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """See `Router.call_model`."""
-        model, placement = self._load_model(name)
-        with apply_placement(placement):
-            return getattr(model, method)(*args, **kwargs)
 
-    def load_original(self, name: str) -> Any:
-        """See `Router.load_original`."""
-        self._kept[name], _ = self._load_model(name)
-        return self._kept[name]
+class Router:
+    """Receives the calls of a function's models. Outside of `activate`, each runs on the own method."""
 
-    def _load_model(self, name: str) -> tuple[Any, Placement]:
+    def __init__(self, models: Mapping[str, Any], routes: Sequence[Route], states: Mapping[str, ModelState]) -> None:
+        """`models` and their `states` are by the user's names. A route without a model is never called."""
+        self._models = models
+        self._routes = [route for route in routes if route.call.model in models]
+        self._states = states
+        self._member_count = len(routes)
+        self._record: RecordCalls | None = None
+        self._lock = threading.RLock()
+        """The function may call its models from several threads, but the members take one call at a time."""
+
+    def install(self) -> ExitStack:
+        """Replace the methods that have a member. Closing the result restores them."""
+        undoing = ExitStack()
+        for route in self._routes:
+            undo = route_method(self._models[route.call.model], route.call.method, partial(self._call_model, route))
+            if undo is not None:
+                undoing.callback(undo)
+        return undoing
+
+    @contextmanager
+    def activate(self, record: RecordCalls) -> Iterator[None]:
+        """Send the calls in the block to a record's members."""
+        self._record = record
         try:
-            objects, placement = self._load(name)
-        except TransformError as error:
-            raise OriginalUnavailable(str(error)) from error
-        return self._kept.get(name, objects["model"]), placement
+            yield
+        finally:
+            with self._lock:  # a thread of the function may still wait for a member
+                self._record = None
 
-
-class MemberRouter(OriginalRouter):
-    """Sends a call to all members that usually get its arguments, and keeps their outputs for the next calls."""
-
-    def __init__(self, load: LoadOriginal, routes: Routes, request: Callable[[MemberCall], Tensors]) -> None:
-        """`request` waits for the outputs of some rows. A member that has none runs on its original."""
-        super().__init__(load)
-        self._routes = routes
-        self._request = request
-        self._shared: deque[_SharedCall] = deque(maxlen=_MAX_SHARED_CALLS)
-
-    def call_model(self, name: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """See `Router.call_model`."""
-        match = None if name in self.touched else self._routes.find(name, method, args, kwargs)
-        if match is not None:
-            route, rows = match
-            member = route.member
-            outputs = self._take_outputs(route, rows)
-            if format_member_output(member.output.tensors[0], member.member) in outputs:
-                with suppress(TypeError):  # a serialized output may have a class that the sample lacks
-                    return self._routes.codec.decode_output(member, outputs)
-        return super().call_model(name, method, args, kwargs)
-
-    def _take_outputs(self, route: Route, rows: Tensors) -> Tensors:
+    def _call_model(self, route: Route, own: Method, args: Arguments, kwargs: Keywords) -> Any:
+        record = self._record
+        if record is None or record.pid != os.getpid():  # a child process must not use the worker's connection
+            return own(*args, **kwargs)
         member = route.member.member
-        for shared in self._shared:
+        if member in record.replaced:
+            return self._call_replacement(record, route, args, kwargs)
+
+        size = _measure_size(args, kwargs)
+        place = record.members.choose_place(member, size)
+        if place is Place.OWN_METHOD:
+            return own(*args, **kwargs)
+
+        started = record.members.read_clock()
+        state = self._states[route.call.model]
+        is_unchanged = state.is_unchanged()
+        output = self._call_member(record, route, args, kwargs) if is_unchanged else _UNFIT
+        if place is Place.MEMBER and output is not _UNFIT:
+            return output
+
+        switched = record.members.read_clock()
+        expected = own(*args, **kwargs)
+        own_seconds = record.members.read_clock() - switched
+        if is_unchanged and state.has_kept_state():
+            record.members.switch_off(member, "that method leaves state behind")
+            return expected
+        if output is _UNFIT:
+            record.members.count_original_call()
+            if place is Place.BOTH:
+                record.members.record_sample(CallSample(member, size, own_seconds))
+            return expected
+
+        arrays = _list_arrays(expected), _list_arrays(output)
+        sample = CallSample(member, size, own_seconds, switched - started, *arrays)
+        return output if record.members.record_sample(sample) else expected
+
+    def _call_replacement(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
+        output = self._call_member(record, route, args, kwargs)
+        if output is _UNFIT:
+            raise ReplacedModelError(
+                f"a call needs the original model '{route.call.model}', but its member's file has been replaced; save "
+                "the ensemble again"
+            )
+        return output
+
+    def _call_member(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
+        """Return the member's output, or `_UNFIT`."""
+        rows = route.encode(args, kwargs)
+        if rows is None:
+            return _UNFIT
+        with self._lock:
+            outputs = self._take_outputs(record, route, rows) if self._record is record else {}
+        if format_member_output(route.member.output.tensors[0], route.member.member) not in outputs:
+            return _UNFIT
+        try:
+            output = route.codec.decode_output(route.member, outputs)
+        except TypeError:  # a serialized output may have a class that the sample lacks
+            return _UNFIT
+        record.has_used_members = True
+        return output
+
+    def _take_outputs(self, record: RecordCalls, route: Route, rows: Tensors) -> Tensors:
+        """Cells run side by side, so all that usually get these arguments start now, and their outputs are kept."""
+        member = route.member.member
+        if not record.members.runs_side_by_side:
+            return record.members.predict(MemberCall(rows, (member,)))
+
+        for shared in record.shared:
             if member in shared.unread and are_equal_rows(shared.rows, rows):
                 break
         else:
-            members = None if len(route.siblings) == self._routes.member_count else route.siblings
-            shared = _SharedCall(rows, self._request(MemberCall(rows, members)), set(route.siblings))
-            self._shared.append(shared)
+            names = None if len(route.siblings) == self._member_count else route.siblings
+            shared = _SharedCall(rows, record.members.predict(MemberCall(rows, names)), set(route.siblings))
+            record.shared.append(shared)
+
         shared.unread.remove(member)
         if not shared.unread:
-            self._shared.remove(shared)
+            record.shared.remove(shared)
         return shared.outputs
 
 
-def are_equal_rows(rows: Tensors, others: Tensors) -> bool:
-    """Return whether the rows of two calls of one member have the same bits."""
-    for name, values in rows.items():
-        other = others[name]
-        if values.shape != other.shape or values.tobytes() != other.tobytes():
-            return False
-    return True
+def _measure_size(args: Arguments, kwargs: Keywords) -> int:
+    """Return the size class of a call: the base-2 logarithm of its number of values."""
+    values = 0
+    for argument in (*args, *kwargs.values()):
+        shape = getattr(argument, "shape", None)
+        if isinstance(shape, tuple):
+            values += math.prod(shape)
+        elif isinstance(argument, list | tuple):
+            values += len(argument)
+    return values.bit_length()
+
+
+def _list_arrays(output: Any) -> list[Array]:
+    _, leaves = flatten_output(output)
+    return list(map(to_array, leaves))

@@ -2,31 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import closing
+import zipfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import partial
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
-from ensemble_runtime.compare.outputs import relative_difference
-from ensemble_runtime.compare.tolerances import COMPILED_HALF
-from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
+from ensemble_runtime.config.transforms.spec import Transformable
+from ensemble_runtime.devices.placement import Placement
+from ensemble_runtime.functions.archive import MODULES_KEY, read_archive
+from ensemble_runtime.functions.layout import MODELS_KEY
 from ensemble_runtime.functions.member import concatenate
-from ensemble_runtime.functions.predict.proxies import connect_proxies
-from ensemble_runtime.functions.predict.router import MemberRouter, OriginalRouter, OriginalUnavailable, Routes
-from ensemble_runtime.functions.predict.threads import RecordThreads, Request
-from ensemble_runtime.functions.predict.whole import call_whole
+from ensemble_runtime.functions.originals import OriginalModels
+from ensemble_runtime.functions.predict.batch_guard import BatchGuard
+from ensemble_runtime.functions.predict.released import ProxyUnpickler
+from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
+from ensemble_runtime.functions.predict.routes import list_routes
+from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.functions.records import Items
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.row_order import check_row_order
 from ensemble_runtime.functions.splits import CallsSplit
 from ensemble_runtime.functions.structures import pad_rows
-from ensemble_runtime.functions.transform import SavedRecordFunctions, call_function
+from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.tables.frames import group_rows
-from ensemble_runtime.transforms.base import Array, Split, Tensors, TransformContext, TransformError
+from ensemble_runtime.transforms.base import (
+    Array,
+    InvalidItemError,
+    Split,
+    Tensors,
+    TransformContext,
+    TransformError,
+)
 from ensemble_runtime.transforms.chain import count_rows
-from ensemble_runtime.transforms.records import ON_ORIGINALS, MemberCall, RunContext, Steps, advance_steps
+from ensemble_runtime.transforms.records import ON_ORIGINALS, Members, Outcome, RunContext
+from ensemble_runtime.verification.known_outputs import KnownOutputs
 
 _NAME = "predict"
 
@@ -38,27 +51,75 @@ class PredictFunction(SavedRecordFunctions):
         super().__init__(options, context)
         assert self.layout.predict is not None
         self._is_batched = self.layout.predict.is_batched
-        self.takes_batches = self._is_batched and not self.layout.predict.runs_alone
-        self.is_whole = getattr(self._last_function, "func", None) is call_whole
-        self._routes = Routes(self.layout, self._rows)
-        self._threads = RecordThreads()
-        self._latest_context = RunContext(frozenset())
+        self.shares_calls = self._is_batched and not self.layout.predict.runs_alone
+        routes = list_routes(self.layout, self._rows)
+        self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
+        routed = {route.call.model for route in routes}
+        models = {name: model for name, model in self._objects[MODELS_KEY].items() if name in routed}
+        self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
+        self._router.install()
+        self._guard = BatchGuard({spec.name for spec in context.items.outputs if spec.is_json})
+        self._replaced: tuple[Transformable | None, frozenset[str]] = (None, frozenset())
+        """The latest result of `find_replaced_members`, with its argument."""
         self._latest_rows: dict[str, Array] = {}
         """For `split`: real rows of each input."""
-        connect_proxies(self._objects, self._create_original_router)
 
-    def _create_original_router(self) -> OriginalRouter:
-        return OriginalRouter(partial(self._load_original, context=self._latest_context))
+    def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
+        assert self.layout.predict is not None
+        self._digests = self.layout.predict.digests
+        if self._digests:
+            return read_archive(root, 1, Placement(widens_halves=self.layout.predict.widens_halves))[1]
+        return self._read_released_objects(root)
 
-    def _run(self, records: Sequence[Items], context: RunContext) -> Steps:
+    def _read_released_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
+        if ORIGINALS_ROLE not in self.context.files:
+            raise ValueError(f"the function needs its models; restore the file `{ORIGINALS_ROLE}`")
+        originals = OriginalModels(self.context.files[ORIGINALS_ROLE], {})
+        self._digests = originals.digests
+
+        def load(file: IO[bytes], placement: Placement) -> Mapping[str, Any]:
+            unpickler = ProxyUnpickler(file, placement, originals)
+            objects = unpickler.load()
+            return {**objects, MODELS_KEY: unpickler.models, MODULES_KEY: originals.add_modules(objects[MODULES_KEY])}
+
+        return read_archive(root, 1, Placement(widens_halves=originals.widens_halves), load)[1]
+
+    def find_replaced_members(self, ensemble: Transformable | None) -> frozenset[str]:
+        """See `RecordTransform.find_replaced_members`."""
+        if ensemble is not None and ensemble is not self._replaced[0]:
+            names = set()
+            for member in ensemble.members:
+                if member.model.sha256 not in (None, self._digests.get(member.name)):
+                    names.add(member.name)
+            self._replaced = ensemble, frozenset(names)
+        return self._replaced[1]
+
+    def run_group(self, items: Sequence[Tensors], context: RunContext) -> Iterator[Outcome]:
+        """See `RecordTransform.run_group`."""
+        results = None
+        if self.shares_calls and len(items) > 1 and context.can_merge():
+            with suppress(InvalidItemError, TransformError):  # alone, only the record at fault gets the error
+                results = self._run_guarded_batch(items, context)
+        yield from super().run_group(items, context) if results is None else results
+
+    def _run_guarded_batch(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors] | None:
+        run = partial(self.run_records, context=context)
+        results = run(items)
+        output = self._guard.find_dependent_output(run, items, results)
+        if output is None:
+            return results
+        context.stop_merging(output)
+        return None
+
+    def _run(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
         if not self._is_batched:
-            result = yield from self._call_predict(self._make_argument(records[0], _NAME), context)
+            result = self._call_predict(partial(self._make_argument, records[0], _NAME), context)
             return [self._results.write_record(result, context.wanted)]
 
         results: dict[int, Tensors] = {}
         for positions in self._group_records(records):
             batch = [records[position] for position in positions]
-            results.update(zip(positions, (yield from self._run_batch(batch, context)), strict=True))
+            results.update(zip(positions, self._run_batch(batch, context), strict=True))
         return [results[position] for position in range(len(records))]
 
     def _group_records(self, records: Sequence[Items]) -> list[Sequence[int]]:
@@ -68,57 +129,56 @@ class PredictFunction(SavedRecordFunctions):
             groups = group_rows(self.layout.record.columns, _join_tensors(records))
         return [range(len(records))] if groups is None else [rows.tolist() for rows in groups]
 
-    def _run_batch(self, records: Sequence[Items], context: RunContext) -> Steps:
+    def _run_batch(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
         if self.layout.takes_frames:
             with closing(Items(self.layout.record, _join_tensors(records))) as items:
-                result = yield from self._call_predict(self._make_argument(items, _NAME), context)
+                result = self._call_predict(partial(self._make_argument, items, _NAME), context)
         else:
-            result = yield from self._call_predict([self._make_argument(each, _NAME) for each in records], context)
+            result = self._call_predict(lambda: [self._make_argument(each, _NAME) for each in records], context)
         check_row_order(result, len(records))
         # A result that does not fit may be due to another record of the batch, so each then runs alone.
         wanted = context.wanted if len(records) == 1 else frozenset()
         return [self._results.write_record(value, wanted) for value in split_result(result, len(records))]
 
-    def _call_predict(self, argument: Any, context: RunContext) -> Generator[MemberCall, Tensors, Any]:
-        self._latest_context = context
-        load = partial(self._load_original, context=context)
+    def _call_predict(self, make_argument: Callable[[], Any], context: RunContext) -> Any:
+        """Return the function's result. If it fails after a member has computed, the own methods decide.
 
-        def call(request: Request) -> Any:
-            uses_originals = ON_ORIGINALS in context.wanted
-            router = OriginalRouter(load) if uses_originals else MemberRouter(load, self._routes, request)
+        A member's output has no gradient, and may lack a method of the original's class.
+        """
+        replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)
+        if ON_ORIGINALS not in context.wanted:
+            calls = RecordCalls(context.members, replaced)
             try:
-                with router.activate():
-                    return call_function(_NAME, self._last_function, argument, is_reading_item=True)
-            except OriginalUnavailable as error:
-                raise TransformError(str(error)) from error
+                return self._call_routed(calls, make_argument())
+            except TransformError:
+                if replaced or not calls.has_used_members:
+                    raise
+        return self._call_routed(RecordCalls(context.members.without_outputs(), replaced), make_argument())
 
-        return self._threads.run(call, context.should_abort)
+    def _call_routed(self, calls: RecordCalls, argument: Any) -> Any:
+        try:
+            with self._router.activate(calls):
+                return self._call(_NAME, self._last_function, argument, is_reading_item=True)
+        except ReplacedModelError as error:
+            raise TransformError(str(error)) from None
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
-        """See `Transform.split`. `optimize` needs all rows before any output, so they are those of the originals."""
-        calls, _ = self._replay(item, wanted, [])
-        for call in calls:
-            self._latest_rows.update(call.rows)
+        """See `Transform.split`. `optimize` needs all rows before any output, so they are those of the own methods."""
+
+        def run(members: Members) -> Tensors:
+            with self.turn:
+                return self.run_records([item], RunContext(wanted, members))[0]
+
+        recorder = KnownOutputs(())
+        run(recorder)
+        calls = [call.rows for call in recorder.unknown_calls]
+        for rows in calls:
+            self._latest_rows.update(rows)
 
         def finish(outputs: list[Tensors]) -> Tensors:
-            return self._replay(item, wanted, list(zip(calls, outputs, strict=True)))[1]
+            return run(KnownOutputs(list(zip(calls, outputs, strict=True)), is_reduced_precision=True))
 
-        return CallsSplit([self._fill_inputs(call.rows) for call in calls], finish)
-
-    def _replay(
-        self, item: Tensors, wanted: frozenset[str], answered: Sequence[tuple[MemberCall, Tensors]]
-    ) -> tuple[list[MemberCall], Tensors]:
-        """Return the calls and the result of an item. A call that is unlike the answered one runs on the original."""
-        calls: list[MemberCall] = []
-        with self.turn, closing(self.run_records([item], RunContext(wanted))) as steps:
-            step = advance_steps(steps, None)
-            while isinstance(step, MemberCall):
-                outputs: Tensors = {}
-                if len(calls) < len(answered) and _are_similar_rows(step.rows, answered[len(calls)][0].rows):
-                    outputs = answered[len(calls)][1]
-                calls.append(step)
-                step = advance_steps(steps, outputs)
-        return calls, step[0]
+        return CallsSplit(list(map(self._fill_inputs, calls)), finish)
 
     def _fill_inputs(self, rows: Tensors) -> Tensors:
         """Return the rows of a call with real values for the other members too, which may be calibrated on them."""
@@ -132,11 +192,3 @@ class PredictFunction(SavedRecordFunctions):
 
 def _join_tensors(records: Sequence[Items]) -> Tensors:
     return concatenate([dict(record.tensors) for record in records])
-
-
-def _are_similar_rows(rows: Tensors, others: Tensors) -> bool:
-    """Return whether rows differ only as much as an earlier member's precision explains."""
-    if rows.keys() != others.keys():
-        return False
-    tolerance = COMPILED_HALF.relative
-    return all(relative_difference([others[name]], [values], tolerance) <= tolerance for name, values in rows.items())

@@ -1,6 +1,9 @@
-"""Serves a function that cannot be split as the only member. Pickles name these objects, so they are stored data.
+"""The only member of a function none of whose calls is planned. Pickles name these objects, so they are stored data.
 
-`call_whole` stands in for `predict` in the transform worker, and calls the `WholeFunction` once. Arguments and results
+From a machine without a GPU, that member is `stand_for_workers`, and the function runs in the workers as any other.
+Its own code may otherwise need a GPU, which only cells have. The function is then also the member, as in release 0.8.0.
+
+`call_whole` then stands in for `predict` in the worker, and calls the `WholeFunction` once. Arguments and results
 travel within an object, so that they are serialized whatever their structure is.
 """
 
@@ -21,6 +24,11 @@ logger = logging.getLogger(__name__)
 
 _ERROR_CLASSES = (KeyError, ValueError, RuntimeError)
 """The status of a request depends on these. The last one stands for any other."""
+
+
+def stand_for_workers(rows: Any) -> Any:
+    """Give the allocation matrix a column, whose cells are the workers. No request reaches it."""
+    return rows
 
 
 @dataclass

@@ -14,6 +14,8 @@ from typing import Any
 
 from ensemble_runtime.config import ColumnType, RuntimeConfig
 from ensemble_runtime.config.records import list_record_keys
+from ensemble_runtime.config.transforms.functions import LIST_KEY
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.gateway.items.parser import ItemParser
 from ensemble_runtime.gateway.protocol import v1
@@ -40,6 +42,8 @@ class RecordParser(ItemParser):
         self._record_layouts = LayoutReader(signature.inputs, max_rows)
         keys_by_input = [list_record_keys(spec) for spec in signature.inputs]
         self._keys = frozenset[str]().union(*keys_by_input)
+        options = find_functions_options(config)
+        self._has_list_records = options is not None and options.list_records
         optional, _ = self._record_settings
         self._keys_by_input = [keys for keys in keys_by_input if not set(keys).issubset(optional)]
         """The keys of each input that a record cannot omit altogether."""
@@ -74,7 +78,9 @@ class RecordParser(ItemParser):
     def _list_records(self, key: str, rows: Any, body_format: BodyFormat) -> list[Record] | None:
         """Return the rows of any layout as records, or None if they are something else."""
         may_be_columns = key == "inputs" or body_format is BodyFormat.MLFLOW
-        if isinstance(rows, dict) and may_be_columns:
+        if self._has_list_records and isinstance(rows, list | DeferredArray):
+            rows = list(map(_wrap_list, _load_arrays(rows)))
+        elif isinstance(rows, dict) and may_be_columns:
             rows = _transpose_columns(rows, self._max_rows)
         elif not self._has_nested_values and not _begins_with_scalar(rows):  # such a record is no DataFrame
             rows = self._record_layouts.to_records(key, rows)
@@ -132,6 +138,11 @@ class RecordParser(ItemParser):
             for name in spec.columns or ():
                 if any(_measure_value(record.get(name)) > spec.itemsize for record in records):
                     raise ValueError(f"'{name}': expected at most {spec.itemsize} bytes; raise `maxBytes`")
+
+
+def _wrap_list(row: Any) -> Any:
+    """Return a record that is a bare list under the key of its only input."""
+    return row if isinstance(row, dict) else {LIST_KEY: row}
 
 
 def _begins_with_scalar(rows: Any) -> bool:

@@ -6,6 +6,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.labels import list_labels
 from ensemble_runtime.config.records import find_binary_output
 from ensemble_runtime.config.serving import MlflowPredictions
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 
 INVOCATIONS_PATH = "/invocations"
@@ -26,6 +27,9 @@ def name_mlflow_output(config: RuntimeConfig) -> str | None:
 def list_flattened_outputs(config: RuntimeConfig) -> frozenset[str]:
     """Return the outputs of which a row is returned as its last value, and not as an array."""
     names = {spec.name for spec in config.request_signature.outputs if spec.shape == (1,)}
+    functions = find_functions_options(config)
+    if functions is not None and functions.exact_results:
+        names.clear()
     binary = find_binary_output(config)
     if config.serving.mlflow_predictions is MlflowPredictions.PROBABILITY and binary is not None and binary.shape:
         names.add(binary.name)

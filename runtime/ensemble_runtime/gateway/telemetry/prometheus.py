@@ -191,6 +191,7 @@ def _collect_transform_workers(workers: Collection[TransformWorkerStatus]) -> It
         ("busy_seconds", "CPU time."),
         ("errors", "Rejected items and exceptions."),
         ("original_calls", "Calls that did not fit their member, and ran on the original model."),
+        ("own_calls", "Calls that ran on the model's own method, because no engine is faster or valid."),
         ("restarts", "Restarts of the worker's process."),
     ):
         values = {worker.name: getattr(worker, field) for worker in workers}

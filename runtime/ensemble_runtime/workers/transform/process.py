@@ -1,4 +1,4 @@
-"""The entry point of a transform worker."""
+"""The entry points of a transform worker, and of the program server that forks those of record functions."""
 
 from __future__ import annotations
 
@@ -6,21 +6,23 @@ import contextlib
 import gc
 import logging
 import os
+import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from ensemble_runtime.config.transforms.spec import keeps_outputs, runs_records
-from ensemble_runtime.devices.binding import hide_gpus, thread_count
-from ensemble_runtime.devices.resources import core_quota
-from ensemble_runtime.devices.threads import limit_threads
+from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, TransformLink
-from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
+from ensemble_runtime.transforms.records import RecordTransform
+from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
 from ensemble_runtime.workers.transform.items import ItemRunner
+from ensemble_runtime.workers.transform.program import Program, add_members, load_transforms, prepare_process
 from ensemble_runtime.workers.transform.records import RecordRunner
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -28,55 +30,147 @@ logger = logging.getLogger(__name__)
 
 _GIL_SWITCH_SECONDS = 2e-4
 """A short step waits this long for the GIL each time it needs it, while another thread runs Python code."""
+_PROVISIONAL_CHECK_SECONDS = 0.25
+"""The CPU time of the stored check of a provisional start, after its first record."""
 
 
-def run_transform_worker(arena: Arena, link: TransformLink, worker: int) -> int:
-    """Load the transforms of the version that needs this worker, and serve one gateway until it exits.
+def run_transform_worker(arena: Arena, doorbells: Doorbells, worker: int) -> int:
+    """Load the version that needs this worker, and serve one gateway until it exits.
 
     Raises:
         EnsembleError: A transform cannot be loaded, or differs from the samples. The message is in the arena too.
     """
-    hide_gpus()
-    table = arena.transforms
-    version = arena.versions.read().find_worker_version(table.find_set(worker))
+    version = arena.versions.read().find_worker_version(arena.transforms.find_set(worker))
     if version is None:  # it was withdrawn while this process started
         return 0
-    config = version.config
-    files = version.models
-    cores = min(len(os.sched_getaffinity(0)), core_quota())
-    # A pool's threads wait for each other, so those that a transform does not size itself avoid the cells' cores.
-    cell_cores = sum(thread_count(device) for device in config.devices)
-    limit_threads(max(1, int((cores - cell_cores) // table.count)))
-    try:
-        chain = load_chain(config, files, threads=max(1, int(cores // table.count)))
-        # All workers of a set load the same files. One that restarts must not take a serving replica down.
-        if worker % table.count == 0 and not table.was_ready[worker]:
-            check_transforms(chain, config, files)
-    except EnsembleError as error:
-        table.load_errors[worker].set(str(error))
-        raise
+    with _publishing_errors(arena, worker):
+        program = add_members(load_transforms(version, prepare_process(arena)), arena, doorbells)
     gc.freeze()
-    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
+    return _serve_program(program, arena, doorbells, worker)
 
+
+def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> Callable[[int], int] | None:
+    """Load the version of a set of workers once. Return the function that a forked child calls to become one of them.
+
+    Returns None if the program would not survive a fork, or if its version has been withdrawn.
+
+    Raises:
+        EnsembleError: See `run_transform_worker`. The message is that of the set's first worker.
+    """
+    version = arena.versions.read().find_worker_version(worker_set)
+    if version is None:
+        return None
+    threads = prepare_process(arena)
+    watch = ForkWatch()
+    with _publishing_errors(arena, arena.transforms.list_set(worker_set)[0]):
+        program = load_transforms(version, threads)
+        obstacle = watch.find_obstacle()
+        if obstacle is None:
+            program = add_members(program, arena, doorbells)
+            obstacle = watch.find_obstacle(allows_native_threads=True)
+    if obstacle is not None:
+        logger.warning("each transform worker loads the functions itself, which needs more memory: %s", obstacle)
+        return None
+    gc.collect()
+    gc.freeze()  # the collector would otherwise write into pages that all workers share
+
+    def run_worker(worker: int) -> int:
+        watch.reopen_files()
+        return _serve_program(program, arena, doorbells, worker)
+
+    return run_worker
+
+
+@contextlib.contextmanager
+def _publishing_errors(arena: Arena, worker: int) -> Iterator[None]:
+    try:
+        yield
+    except EnsembleError as error:
+        arena.transforms.load_errors[worker].set(str(error))
+        raise
+
+
+def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker: int) -> int:
+    table = arena.transforms
+    config = program.version.config
+    if runs_records(config):
+        _prepare_for_children()
+    # All workers of a set load the same files. One that restarts must not take a serving replica down.
+    if worker % table.count == 0 and not table.was_ready[worker]:
+        with _publishing_errors(arena, worker):
+            _check_program(program, arena)
+
+    link = doorbells.transforms[table.find_gateway(worker)]
     session = WorkerSession(arena, worker, link.connect(worker, os.getpid()))
-    runner: BatchRunner | ItemRunner
-    is_keeping = keeps_outputs(config)
-    if chain.is_batched:
-        runner = BatchRunner(chain, session, keeps_outputs=is_keeping)
-        threading.Thread(target=_exit_after, args=(runner.preprocess_forever,), name="transform", daemon=True).start()
-    elif runs_records(config):
-        runner = RecordRunner(chain, session, config.serving.timeout_ms / 1000, keeps_outputs=is_keeping)
-    else:
-        runner = ItemRunner(chain, session, keeps_outputs=is_keeping)
+    serve = _create_runner(program, arena, session)
     table.load_errors[worker].set("")
     table.exits_since_ready[worker] = 0
     table.was_ready[worker] = 1
     table.ready[worker] = 1
-
     with contextlib.suppress(ConnectionError):
+        serve()
+    return DISCONNECTED_EXIT_CODE
+
+
+def _check_program(program: Program, arena: Arena) -> None:
+    """Run the stored check. In place, it also covers the members that run on their own methods."""
+    version = program.version
+    config = version.config
+    is_quick = program.is_provisional and bool(config.in_place)
+    seconds = _PROVISIONAL_CHECK_SECONDS if is_quick else None
+    is_verified = check_transforms(program.chain, config, version.models, cpu_seconds=seconds)
+    if not config.in_place or config.verification is None:
+        return
+    state = VerificationState.VERIFIED if is_verified else VerificationState.UNVERIFIED
+    for member, cache in zip(config.members, arena.transforms.tuning_caches[version.worker_set], strict=True):
+        if member.name not in program.models:
+            cache.set_verification(state)
+
+
+def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Callable[[], None]:
+    """Return the function that serves the gateway until it has gone."""
+    chain = program.chain
+    config = program.version.config
+    table = arena.transforms
+    if runs_records(config):
+        (transform,) = chain.transforms
+        assert isinstance(transform, RecordTransform)
+        # A worker that waited for the cells with each record of a group would leave their batches empty.
+        table.takes_groups[program.version.worker_set] = bool(config.in_place) or transform.shares_calls
+        return RecordRunner(transform, program.models, config, table, session).serve
+
+    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
+    runner: BatchRunner | ItemRunner
+    if chain.is_batched:
+        runner = BatchRunner(chain, session, keeps_outputs=keeps_outputs(config))
+        threading.Thread(target=_exit_after, args=(runner.preprocess_forever,), name="transform", daemon=True).start()
+    else:
+        runner = ItemRunner(chain, session, keeps_outputs=keeps_outputs(config))
+
+    def serve() -> None:
         for commands in session.receive():
             runner.handle(commands)
-    return DISCONNECTED_EXIT_CODE
+
+    return serve
+
+
+def _prepare_for_children() -> None:
+    """Let the user's code start and terminate processes, which end with this one.
+
+    The worker itself ignores SIGTERM. Its children must not, because `multiprocessing` ends a pool with that signal.
+    """
+    os.setpgid(0, 0)
+    signal.signal(signal.SIGTERM, lambda *_: None)  # unlike SIG_IGN, a handler does not outlive `exec`
+
+    def restore_in_child() -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    os.register_at_fork(
+        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]),
+        after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM]),
+        after_in_child=restore_in_child,
+    )
 
 
 def _exit_after(main: Callable[[], None]) -> None:

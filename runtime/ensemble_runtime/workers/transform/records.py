@@ -1,143 +1,117 @@
-"""Executes a gateway's commands for saved record functions. A task is one record, or a group of small ones."""
+"""Executes a gateway's commands for saved record functions, one record at a time, in the main thread.
+
+A task is one record, or a group of small ones. The gateway sends the next only after its end. Nothing interrupts the
+user's code: if it exceeds its time, the supervisor replaces the process.
+"""
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
-from functools import partial
+import time
+from collections.abc import Mapping
+from itertools import chain as flatten
 
+import numpy as np
+
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
 from ensemble_runtime.config.transforms.base import is_member_output
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.shm.transform_channel import (
-    Answered,
-    Command,
-    Dropped,
-    Failed,
-    Fill,
-    Filled,
-    Finished,
-    Merge,
-    Merged,
-    Offer,
-    Reply,
-    Start,
-)
+from ensemble_runtime.shm.transform_channel import Answered, Dropped, Failed, Finished, Reply, Start
+from ensemble_runtime.shm.transform_table import TransformTable
 from ensemble_runtime.transforms.base import Tensors
-from ensemble_runtime.transforms.chain import Chain
-from ensemble_runtime.transforms.records import RecordTransform, RunAborted, RunContext, WorkerBusyError
-from ensemble_runtime.workers.transform.items import ItemRunner, WorkerTask
-from ensemble_runtime.workers.transform.record_executor import RecordExecutor
-from ensemble_runtime.workers.transform.record_group import CallKey, RecordGroup
+from ensemble_runtime.transforms.records import UNKNOWN_CATEGORIES, Outcome, RecordTransform, RunContext
+from ensemble_runtime.workers.transform.cell_members import CellMembers, TaskDropped
+from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
+from ensemble_runtime.workers.transform.local_members import LocalMembers
 from ensemble_runtime.workers.transform.session import WorkerSession
 
-_PATIENCE_SHARE = 1 / 8
-"""Of the timeout. A record may wait that long in a group, and twice that beside an endless loop, before it moves."""
+_REPORT_SECONDS = 0.01
+"""The results of a group wait this long for further ones, because each reply wakes the gateway."""
 
 
-@dataclass(slots=True)
-class _Records:
-    start: Start
-    group: RecordGroup
-    offered: CallKey | None = None
-
-
-class RecordRunner(ItemRunner):
+class RecordRunner:
     """Runs a chain whose only transform is a `RecordTransform`."""
 
-    def __init__(self, chain: Chain, session: WorkerSession, timeout: float, *, keeps_outputs: bool) -> None:
-        super().__init__(chain, session, keeps_outputs=keeps_outputs)
-        (transform,) = chain.transforms
-        assert isinstance(transform, RecordTransform)
-        patience = _PATIENCE_SHARE * timeout if transform.options.predict else math.inf
-        self._executor = RecordExecutor(transform, session, patience)
-        self._records: dict[int, _Records] = {}
+    def __init__(
+        self,
+        transform: RecordTransform,
+        models: Mapping[str, Model],
+        config: RuntimeConfig,
+        table: TransformTable,
+        session: WorkerSession,
+    ) -> None:
+        """`models` are the members that were loaded for an ensemble that runs in place."""
+        self._transform = transform
+        self._session = session
+        self._keeps_outputs = keeps_outputs(config)
+        self._commands = flatten.from_iterable(session.receive())
+        guards = MemberGuards(config, table, session.worker)
+        self._members: GuardedMembers
+        if config.in_place:
+            self._members = LocalMembers(guards, session, config, models)
+        else:
+            is_first_worker = session.worker % table.count == 0
+            sampled = _list_sampled_members(config, transform) if is_first_worker else frozenset()
+            self._members = CellMembers(guards, session, self._commands, transform.context.parts.inputs, sampled)
 
-    def _execute(self, task: WorkerTask, command: Command) -> Reply | None:
-        last_reply: Reply | None
-        try:
-            last_reply = self._execute_command(task, command)
-        except (RunAborted, WorkerBusyError):
-            last_reply = Failed(task.number, WorkerBusyError("a record's code does not end"))
-        except Exception as error:
-            last_reply = self._session.report_failure(task.number, error)
-        if last_reply is not None and task.number in self._records:
-            self._records.pop(task.number).group.close()
-        return last_reply
+    def serve(self) -> None:
+        """Run each task, until the gateway has gone."""
+        for command in self._commands:
+            if not isinstance(command, Start):  # the gateway has dropped a task that had already ended
+                continue
+            try:
+                with self._session.time_task(len(command.group) or 1):
+                    reply = self._run_task(command)
+            except TaskDropped:
+                reply = Dropped(command.task)
+            self._session.send(reply)
 
-    def _execute_command(self, task: WorkerTask, command: Command) -> Reply | None:
-        if isinstance(command, Start):
-            return self._continue(self._start(task, command), [])
-        if not isinstance(command, Fill | Merge):
-            return Dropped(task.number)
-        records = self._records[task.number]
-        if isinstance(command, Merge):
-            records.group.add_outputs(self._session.copy_outputs(command))
-            # The rows are returned first, because the code may take long.
-            self._session.send(Merged(task.number, records.group.progress))
-            return self._continue(records, [])
-
-        assert records.offered is not None
-        records.group.write_rows(records.offered, self._session.view_inputs(command, records.offered.shapes))
-        records.offered = None
-        if self._keeps_outputs and not records.start.group:  # the gateway reads the outputs itself
-            self._session.send(Filled(task.number))
-            return Finished(task.number, None)
-        return self._continue(records, [Filled(task.number)])
-
-    def _start(self, task: WorkerTask, start: Start) -> _Records:
+    def _run_task(self, start: Start) -> Reply:
+        """Run the records of a task, and return the reply that ends it."""
         session = self._session
-        items = start.group or [start.inputs]
-        session.count_items(len(items))
-        should_abort = partial(self._should_abort, task)
-        context = RunContext(start.wanted, session.read_config, session.count_original_call, should_abort)
-        self._records[task.number] = _Records(start, RecordGroup(self._executor, items, context))
-        return self._records[task.number]
+        members = self._members
+        session.count_items(len(start.group) or 1)
+        members.begin(start)
+        hands_over = self._keeps_outputs and not start.group
+        if isinstance(members, CellMembers):
+            members.hands_over = hands_over
+            members.reads_members = self._transform.options.reads_members or any(map(is_member_output, start.wanted))
+        context = RunContext(start.wanted, members, session.read_config, session.can_merge, session.stop_merging)
+        if start.group:
+            return self._run_group(start, context)
 
-    def _should_abort(self, task: WorkerTask, seconds: float) -> bool:
-        is_group = bool(self._records[task.number].start.group)
-        return task.is_dropped or (is_group and seconds > self._executor.patience)
+        outcome = self._describe_outcome(start, self._transform.try_record(start.inputs, context))
+        if isinstance(outcome, EnsembleError):
+            return Failed(start.task, outcome)
+        return Finished(start.task, None if hands_over else outcome)
 
-    def _continue(self, records: _Records, replies: list[Reply]) -> Reply | None:
-        """Run the code that can continue. Send its replies after `replies`, except one that ends the task."""
-        group = records.group
-        group.advance()
-        if not group.unfinished:
-            return self._report_outcomes(records)
-        if group.outcomes:
-            replies.append(self._report_outcomes(records))
-        if records.offered is None:
-            replies += self._offer_rows(records)
-        self._session.send(*replies)
-        return None
-
-    def _offer_rows(self, records: _Records) -> list[Offer]:
-        start = records.start
-        next_rows = records.group.find_next_rows(start.max_rows)
-        if next_rows is None:
-            return []
-        key, owners = next_rows
-        records.offered = key
-        offer = Offer(
-            start.task,
-            len(owners),
-            key.shapes,
-            expected_rows=records.group.rows_per_record,
-            needs_members=self._chain.reads_members or any(map(is_member_output, start.wanted)),
-            only=key.members,
-            owners=owners,
-        )
-        return [offer]
-
-    def _report_outcomes(self, records: _Records) -> Reply:
-        task = records.start.task
+    def _run_group(self, start: Start, context: RunContext) -> Reply:
         outcomes: dict[int, Tensors | EnsembleError] = {}
-        for position, outcome in records.group.outcomes.items():
-            if isinstance(outcome, Exception):
-                outcomes[position] = self._session.report_failure(task, outcome).error
-            else:
-                outcomes[position] = outcome
-        records.group.outcomes.clear()
-        if records.start.group:
-            return Answered(task, outcomes, is_last=not records.group.unfinished)
-        only = outcomes[0]
-        return Failed(task, only) if isinstance(only, EnsembleError) else Finished(task, only)
+        report_time = time.monotonic() + _REPORT_SECONDS
+        for position, outcome in enumerate(self._transform.run_group(start.group, context)):
+            outcomes[position] = self._describe_outcome(start, outcome)
+            self._members.position = position + 1
+            has_further_records = position + 1 < len(start.group)
+            if has_further_records and time.monotonic() >= report_time:
+                self._session.send(Answered(start.task, outcomes, is_last=False))
+                outcomes = {}
+                report_time = time.monotonic() + _REPORT_SECONDS
+        return Answered(start.task, outcomes, is_last=True)
+
+    def _describe_outcome(self, start: Start, outcome: Outcome) -> Tensors | EnsembleError:
+        """Return the outcome of the running record as the gateway gets it."""
+        unknown_categories = self._members.take_unknown_categories(self._members.position)
+        if isinstance(outcome, Exception):
+            return self._session.report_failure(start.task, outcome).error
+        if unknown_categories:
+            return {**outcome, UNKNOWN_CATEGORIES: np.array(unknown_categories, object)}
+        return outcome
+
+
+def _list_sampled_members(config: RuntimeConfig, transform: RecordTransform) -> frozenset[str]:
+    """Return the members whose cells are compared with the own methods. A Python member has the same code."""
+    if any(device.kind is DeviceKind.SIMULATED for device in config.devices):
+        return frozenset()
+    converted = {member.name for member in config.members if member.model.format != ModelFormat.PYTHON}
+    return transform.fast_members & converted

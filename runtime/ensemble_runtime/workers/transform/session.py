@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import cast
 
 import numpy as np
@@ -30,6 +31,7 @@ from ensemble_runtime.shm.transform_channel import (
     Shapes,
     encode_frame,
 )
+from ensemble_runtime.shm.transform_table import MEMBER_COUNTERS
 from ensemble_runtime.transforms.base import Array, InvalidItemError, ItemTooLargeError, Tensors, TransformError
 
 logger = logging.getLogger(__name__)
@@ -43,11 +45,13 @@ class WorkerSession:
     def __init__(self, arena: Arena, worker: int, connection: socket.socket) -> None:
         self._arena = arena
         self._table = arena.transforms
-        self._worker = worker
+        self.worker = worker
         self._connection = connection
         self._send_lock = threading.Lock()
         self._counter_lock = threading.Lock()
         self._combined_outputs = arena.config.combined_outputs
+        self._member_counters = self._table.member_counters[worker]
+        self._paused_nanoseconds = 0
         self._members = [member.name for member in arena.config.members]
         # The counter continues that of earlier processes, and leaves out the time of loading.
         self._cpu_offset = self._table.cpu_nanoseconds[worker] - time.process_time_ns()
@@ -68,7 +72,7 @@ class WorkerSession:
             return
         pieces = encode_frame(replies)
         with self._send_lock:
-            self._table.cpu_nanoseconds[self._worker] = self._cpu_offset + time.process_time_ns()
+            self._table.cpu_nanoseconds[self.worker] = self._cpu_offset + time.process_time_ns()
             for piece in pieces:
                 self._connection.sendall(piece)
 
@@ -125,11 +129,15 @@ class WorkerSession:
     @property
     def has_stopped_merging(self) -> bool:
         """Whether each request must get a call of its own."""
-        return bool(self._table.has_stopped_merging[self._table.find_set(self._worker)])
+        return bool(self._table.has_stopped_merging[self._table.find_set(self.worker)])
+
+    def can_merge(self) -> bool:
+        """Return whether requests may share a call."""
+        return not self.has_stopped_merging
 
     def stop_merging(self, tensor: str) -> None:
         """Make all workers with these transforms run each request alone, because a tensor depends on its batch."""
-        self._table.has_stopped_merging[self._table.find_set(self._worker)] = 1
+        self._table.has_stopped_merging[self._table.find_set(self.worker)] = 1
         logger.error(
             "stopped merging requests, because the transforms return another '%s' for an item alone than in its "
             "batch; earlier responses may be wrong, so make each row independent of the others",
@@ -144,10 +152,46 @@ class WorkerSession:
         """Count a call that has run on an original model."""
         self._increment(self._table.original_calls, 1)
 
+    def count_own_call(self) -> None:
+        """Count a call for which the model's own method was chosen."""
+        self._table.own_calls[self.worker] += 1
+
+    def count_batch(self, member: int, rows: int, started: int, *, has_failed: bool) -> None:
+        """Count a batch that a member has computed in this process, since a `perf_counter_ns`."""
+        amounts = (1, rows, time.perf_counter_ns() - started, has_failed)
+        for index, amount in enumerate(amounts, member * MEMBER_COUNTERS):
+            self._member_counters[index] += amount
+
+    @contextmanager
+    def time_task(self, records: int) -> Iterator[None]:
+        """Count the time of a task's code. The supervisor ends a group that holds up its records for too long."""
+        started = time.monotonic_ns()
+        self._paused_nanoseconds = 0
+        self._table.group_since[self.worker] = started if records > 1 else 0
+        try:
+            yield
+        finally:
+            self._table.group_since[self.worker] = 0
+            self._table.code_nanoseconds[self.worker] += time.monotonic_ns() - started - self._paused_nanoseconds
+            self._table.finished_records[self.worker] += records
+
+    @contextmanager
+    def pause_group_timer(self) -> Iterator[None]:
+        """Leave the block out of `time_task`, because the members compute meanwhile."""
+        started = time.monotonic_ns()
+        is_group = bool(self._table.group_since[self.worker])
+        self._table.group_since[self.worker] = 0
+        try:
+            yield
+        finally:
+            now = time.monotonic_ns()
+            self._paused_nanoseconds += now - started
+            self._table.group_since[self.worker] = now if is_group else 0
+
     def read_config(self) -> RuntimeConfig | None:
         """Return the version that this worker serves now, whose members and weights may have changed in place."""
         versions = self._arena.versions.read()
-        worker_set = self._table.find_set(self._worker)
+        worker_set = self._table.find_set(self.worker)
         is_current = versions.current.worker_set == worker_set
         version = versions.current if is_current else versions.find_worker_version(worker_set)
         return None if version is None else version.config
@@ -167,4 +211,4 @@ class WorkerSession:
 
     def _increment(self, counters: memoryview, amount: int) -> None:
         with self._counter_lock:
-            counters[self._worker] += amount
+            counters[self.worker] += amount

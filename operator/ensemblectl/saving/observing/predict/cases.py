@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from functools import partial
-from typing import Any
 
 from ensemble_runtime.compare.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
-from ensemble_runtime.devices.placement import Placement
 from ensemble_runtime.functions.member import predict_rows
-from ensemble_runtime.functions.predict.router import MemberRouter, Routes
+from ensemble_runtime.functions.predict.router import RecordCalls, Router
+from ensemble_runtime.functions.predict.routes import list_routes
 from ensemble_runtime.functions.rows import RowCodec
 from ensemble_runtime.functions.structures import pad_rows
 from ensemble_runtime.transforms.base import Tensors, slice_rows
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
-from ensemble_runtime.transforms.records import MemberCall
+from ensemble_runtime.transforms.records import MemberCall, Members, Place
 from ensemblectl.saving.observing.cases import stack_results
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.results import compute_results
@@ -27,38 +24,47 @@ from ensemblectl.saving.running.plain import Run
 from ensemblectl.saving.tensors.signature import Signature
 
 
-class CaseRecorder:
+class CaseRecorder(Members):
     """Computes the members' outputs with the user's models, from the rows that the members will get."""
 
     def __init__(self, plain: PredictEnsemble, signature: Signature) -> None:
         self.original_calls = Counter[str]()
-        """By model, the calls that have not fit a member."""
+        """By member, the calls that have not fit it."""
         self._plain = plain
         self._signature = signature
         specs = list(map(ItemSpec.from_tensor, signature.inputs))
-        self._routes = Routes(signature.layout, RowCodec(signature.layout, specs, signature.layout.output_classes))
+        routes = list_routes(signature.layout, RowCodec(signature.layout, specs, signature.layout.output_classes))
+        self._router = Router(plain.program.models, routes, plain.program.states)
+        self._batches: list[RowBatch] = []
+        self._latest_member = ""
         example = conform_tensors("save", slice_rows(signature.rows[0], 0, 1), specs, 1)
         self._example = RowBatch(example, self._predict(MemberCall(example)))
         """A stored row has the inputs and the outputs of all members, so this one fills in those of the others."""
 
     def record_case(self, run: Run) -> tuple[StoredRequest, list[Result]]:
         """Return the request for the record and the results of a run, and the results that a server would compute."""
-        batches = []
-
-        def request(call: MemberCall) -> Tensors:
-            outputs = self._predict(call)
-            batches.append(RowBatch(_fill(call.rows, self._example.inputs), _fill(outputs, self._example.outputs)))
-            return outputs
-
-        router = MemberRouter(self._load_original, self._routes, request)
-        served = compute_results(self._plain, partial(self._plain.function.call, router), run.sample)
+        self._batches = []
+        with self._router.install(), self._router.activate(RecordCalls(self)):
+            served = compute_results(self._plain, self._plain.program.call, run.sample)
+        if not self._plain.program.models:  # a replica checks only the requests that have rows
+            self._batches.append(self._example)
         inputs = encode_sample(self._signature.layout.record, run.sample)
-        return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), batches), served
+        return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), self._batches), served
 
-    def _load_original(self, name: str) -> tuple[Mapping[str, Any], Placement]:
-        self.original_calls[name] += 1
-        model = self._plain.function.models[name]
-        return {"model": model.unwrapped}, Placement(widens_halves=model.widens_halves)
+    def choose_place(self, member: str, size: int) -> Place:
+        """See `Members.choose_place`."""
+        self._latest_member = member
+        return Place.MEMBER
+
+    def count_original_call(self) -> None:
+        """See `Members.count_original_call`."""
+        self.original_calls[self._latest_member] += 1
+
+    def predict(self, call: MemberCall) -> Tensors:
+        """See `Members.predict`."""
+        outputs = self._predict(call)
+        self._batches.append(RowBatch(_fill(call.rows, self._example.inputs), _fill(outputs, self._example.outputs)))
+        return outputs
 
     def _predict(self, call: MemberCall) -> Tensors:
         specs = {spec.name: spec for spec in self._signature.outputs}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,7 +11,7 @@ import numpy as np
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.planning import Exchange, PlannedMember
 from ensemblectl.saving.observing.predict.results import compute_results
-from ensemblectl.saving.observing.predict.tracing import ProxiedFunction, TracingRouter
+from ensemblectl.saving.observing.predict.tracing import ProgramCopy, Tracer
 from ensemblectl.saving.reading.definition import Definition, Function
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
@@ -32,7 +31,7 @@ class _OversizedProbe(BaseException):
 class PredictEnsemble(PlainEnsemble):
     """Runs the whole function for each step, because its steps cannot run alone."""
 
-    def __init__(self, base: Definition, function: ProxiedFunction, members: Sequence[PlannedMember]) -> None:
+    def __init__(self, base: Definition, program: ProgramCopy, members: Sequence[PlannedMember]) -> None:
         """`base` has the user's function and its conventions."""
         assert base.predict is not None
         self._leaders: dict[int, PlannedMember] = {}
@@ -40,10 +39,11 @@ class PredictEnsemble(PlainEnsemble):
         for member in members:
             self._leaders.setdefault(member.model.function, member)
         functions = [Function(member.model.member.replace("-", "_"), None) for member in self._leaders.values()]
-        layout = base.predict.model_copy(update={"calls": tuple(member.pattern.call for member in members)})
+        calls = tuple(member.pattern.call for member in members)
+        layout = base.predict.model_copy(update={"calls": calls, "widens_halves": program.widens_halves})
         super().__init__(replace(base, models=[each.model for each in members], functions=functions, predict=layout))
         self.keeps_state = False
-        self.function = function
+        self.program = program
         self._members = members
         self._max_calls = _MIN_PROBE_CALLS
         self._max_length = _MIN_PROBE_LENGTH
@@ -72,10 +72,10 @@ class PredictEnsemble(PlainEnsemble):
             raise SaveError("a synthetic record is far larger than those of `data`") from None
 
     def trace(self, sample: Sample, before_call: Callable[[Sequence[Any]], None] | None) -> Run:
-        """Like `run`; see `TracingRouter` for `before_call`."""
-        router = TracingRouter(self.function.models, before_call)
-        results = compute_results(self, partial(self.function.call, router), sample)
-        return self.build_run(sample, [member.pattern.select(router.calls) for member in self._members], results)
+        """Like `run`; see `Tracer` for `before_call`."""
+        tracer = Tracer(self.program, before_call)
+        results = compute_results(self, tracer.call, sample)
+        return self.build_run(sample, [member.pattern.select(tracer.calls) for member in self._members], results)
 
     def preprocess(self, sample: Sample) -> list[Flat]:
         """See `PlainEnsemble.preprocess`. Serialized arguments have no axis that a probe could find."""

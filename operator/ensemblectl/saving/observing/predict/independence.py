@@ -1,11 +1,10 @@
-"""Finds out whether other records can change the result of `predict`, by running beside it or in its batch."""
+"""Finds out whether the other records of a batch can change the result of a batched `predict`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
-from itertools import islice, pairwise
 from typing import Any
 
 from ensemble_runtime.compare.tolerances import FP32
@@ -14,37 +13,14 @@ from ensemble_runtime.tables.frames import get_null
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.fallbacks.odd_records import NEW_TEXT, respell_date
 from ensemblectl.saving.observing.independence import describe_dependence
-from ensemblectl.saving.observing.kept_state import STATE_NOTE
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.results import compare_results
 from ensemblectl.saving.reading.sample import Sample, list_free_texts
 from ensemblectl.saving.running.plain import Run
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
 
-_INTERRUPTED_RUNS = 3
-_INTERRUPTED_CALLS = 4
 _BATCH_RECORDS = 64
 _NEIGHBOURS = 8
-
-
-def probe_shared_state(plain: PredictEnsemble, runs: Sequence[Run]) -> None:
-    """Set `plain.keeps_state`, by running another record during the first calls of each, as a server does."""
-    for run, other in islice(pairwise(runs), _INTERRUPTED_RUNS):
-        if not plain.prober.attempt(_is_unchanged_by, plain, run, other):
-            plain.keeps_state = True
-            plain.notes.append(STATE_NOTE)
-            return
-
-
-def _is_unchanged_by(plain: PredictEnsemble, run: Run, other: Run) -> bool:
-    interruptions = [other.sample] * _INTERRUPTED_CALLS
-
-    def interrupt(_: Sequence[Any]) -> None:
-        if interruptions:
-            plain.run(interruptions.pop())
-
-    differing, _ = compare_results(run.results, plain.trace(run.sample, interrupt).results, FP32)
-    return not differing
 
 
 def check_batches(plain: PredictEnsemble, runs: Sequence[Run], record: Record) -> Run:

@@ -1,4 +1,4 @@
-"""Runs the user's `predict` as the reference, and splits it, or else makes it the only member."""
+"""Runs the user's `predict` as the reference, and plans the calls of its models that members can compute."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ from itertools import cycle, islice
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.requests import StoredRequest
-from ensemble_runtime.functions.predict.proxies import CALL
+from ensemble_runtime.functions.predict.methods import CALL
 from ensemble_runtime.functions.predict.whole import WholeFunction, call_whole
-from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import DependenceError, SaveError
 from ensemblectl.saving.observing.cases import limit_cases
 from ensemblectl.saving.observing.clock import find_clock_use
@@ -26,12 +25,13 @@ from ensemblectl.saving.observing.nulls import choose_nulls
 from ensemblectl.saving.observing.observation import Observation, SampleBudget, Workspace
 from ensemblectl.saving.observing.predict.cases import CaseRecorder
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
-from ensemblectl.saving.observing.predict.independence import check_batches, probe_shared_state
-from ensemblectl.saving.observing.predict.planning import plan_members
+from ensemblectl.saving.observing.predict.independence import check_batches
+from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_members, plan_placeholder
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
-from ensemblectl.saving.observing.predict.tracing import ProxiedFunction, TracingRouter
+from ensemblectl.saving.observing.predict.tracing import ProgramCopy, Tracer
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
+from ensemblectl.saving.packing.pickling import has_gpu_library
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.running.plain import PlainEnsemble, Run, measure_flats
@@ -41,7 +41,7 @@ from ensemblectl.saving.tensors.probes import run_probes
 from ensemblectl.saving.tensors.signature import Signature, derive_signature
 
 _WHOLE = "predict"
-"""The name of the member that is the whole function."""
+"""The name of the only member, if no call is planned."""
 _MAX_RECORDS = 128
 _CALL_BYTES = 2**18
 """Each call counts as this much memory too, which limits the sample of a function with long loops."""
@@ -51,7 +51,7 @@ _REPETITION_SECONDS = 10.0
 
 @dataclass(frozen=True)
 class _Trace:
-    router: TracingRouter
+    tracer: Tracer
     result: Result
 
 
@@ -59,7 +59,7 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
     """Return the plan of a function. `cleanup` restores the user's objects, once they have been written.
 
     Raises:
-        SaveError: The function fails or is random, or not even the whole of it can be served.
+        SaveError: The function fails or is random, or cannot be served even on its own methods.
     """
     modules = [model.original for model in definition.models if model.kind is Kind.TORCH]
     if modules:
@@ -71,19 +71,26 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
 
     reason = "`members` names no model"
     if definition.models:
+        # The members must be built from the models as they are pickled, and the function may have changed them.
+        current = replace(definition, models=read_models({model.name: model.original for model in definition.models}))
+        cleanup.enter_context(preserve_user_state(current))
         try:
-            return _observe(workspace, definition, expected, is_whole=False)
+            return _observe(workspace, current, expected)
         except DependenceError:
             raise
         except SaveError as error:
             reason = str(error)
 
+    if not has_gpu_library():
+        observation = _observe(workspace, replace(definition, models=()), expected)
+        return replace(observation, calls={_WHOLE: f"every model runs as it is, because {reason}"})
+
     assert definition.combine is not None
     function = WholeFunction(definition.combine)
     whole = replace(definition, models=read_models({_WHOLE: function}), combine=partial(call_whole, function))
     cleanup.enter_context(preserve_user_state(whole))
-    observation = _observe(workspace, whole, expected, is_whole=True)
-    return replace(observation, calls={_WHOLE: f"served whole, as one member, because {reason}"})
+    observation = _observe(workspace, whole, expected)
+    return replace(observation, calls={_WHOLE: f"served whole, as one member that may use a GPU, because {reason}"})
 
 
 def _run_reference(workspace: Workspace, definition: Definition) -> list[Result]:
@@ -112,39 +119,35 @@ def _run_reference(workspace: Workspace, definition: Definition) -> list[Result]
     return results
 
 
-def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result], *, is_whole: bool) -> Observation:
-    """Raise `SaveError` with the reason, if the function cannot be split at the models of `base`."""
+def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result]) -> Observation:
+    """Raise `SaveError` with the reason, if `base` has models and no member can compute any of their calls."""
     assert base.combine is not None
     try:
-        function = ProxiedFunction(base.combine, base.models)
+        program = ProgramCopy(base.combine, base.models)
     except Exception as error:  # loading runs the methods of the user's objects
         raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
     started = time.monotonic()
-    traces = _trace_sample(workspace, base, function, len(expected))
+    traces = _trace_sample(workspace, base, program, len(expected))
     record_seconds = (time.monotonic() - started) / len(traces)
     warnings: list[str] = []
     drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
-        obstacles |= trace.router.obstacles
+        obstacles = trace.tracer.obstacles | obstacles
+    obstacles |= dict.fromkeys(program.stateful, "its own method leaves state behind")
+    members = _plan_members(program, traces, obstacles)
 
-    members = plan_members(function.models, [trace.router.calls for trace in traces])
-    if not members:
-        causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
-        raise SaveError("; ".join(["no call of a model in `members` can be planned", *causes[:1]]))
-    plain = PredictEnsemble(base, function, members)
+    plain = PredictEnsemble(base, program, members)
     plain.prober.slowest_seconds = record_seconds
     runs = []
     for row, trace in enumerate(traces):
         exchanges = [member.exchanges[row] for member in members]
         runs.append(plain.build_run(workspace.sample.take([row]), exchanges, [trace.result]))
-    if not is_whole:
-        probe_shared_state(plain, runs)
 
     signature, probes = _derive_signature(workspace, plain, runs, warnings)
     recorder = CaseRecorder(plain, signature)
     # The first request is the one that is profiled, so it must have a call.
-    by_calls = sorted(range(len(runs)), key=lambda row: not traces[row].router.calls)
+    by_calls = sorted(range(len(runs)), key=lambda row: not traces[row].tracer.calls)
     requests = (_record_case(recorder, runs[row]) for row in by_calls)
     first = next(requests)
     cases = limit_cases([first], list(_record_probes(plain, signature, probes)), requests)
@@ -164,37 +167,33 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result],
     )
 
 
-def _trace_sample(workspace: Workspace, base: Definition, function: ProxiedFunction, count: int) -> list[_Trace]:
+def _plan_members(program: ProgramCopy, traces: Sequence[_Trace], obstacles: Mapping[str, str]) -> list[PlannedMember]:
+    if not program.models:
+        return [plan_placeholder(_WHOLE, len(traces))]
+    models = {name: model for name, model in program.originals.items() if name not in program.stateful}
+    members = plan_members(models, [trace.tracer.calls for trace in traces])
+    if not members:
+        causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
+        raise SaveError("; ".join(["no call of a model in `members` can be planned", *causes[:1]]))
+    return members
+
+
+def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, count: int) -> list[_Trace]:
     plain = PlainEnsemble(base)
-    versions = _read_versions(base.models)
     traces = []
     budget = SampleBudget()
     for row in range(count):
         workspace.progress.show(f"tracing the calls: {row:,} of {count:,} records")
-        router = TracingRouter(function.models)
+        tracer = Tracer(program)
         try:
-            (result,) = compute_results(plain, partial(function.call, router), workspace.sample.take([row]))
+            (result,) = compute_results(plain, tracer.call, workspace.sample.take([row]))
         except SaveError as error:
-            raise SaveError(f"apart from its models, {error}") from error
-        if router.has_gradients:
-            raise SaveError("it takes gradients across a call of a model")
-        changed = [name for name, version in _read_versions(base.models).items() if version != versions[name]]
-        if changed:
-            raise SaveError(f"it changes the weights of {format_names(changed)}")
-        traces.append(_Trace(router, result))
-        size = sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in router.calls)
+            raise SaveError(f"from its pickle, {error}") from error
+        traces.append(_Trace(tracer, result))
+        size = sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in tracer.calls)
         if budget.is_spent(len(traces), size):
             break
     return traces
-
-
-def _read_versions(models: Sequence[Model]) -> dict[str, object]:
-    modules = [model for model in models if model.kind is Kind.TORCH]
-    if not modules:
-        return {}
-    from ensemblectl.saving.observing.predict.torch_state import read_versions  # it imports torch
-
-    return {model.name: read_versions(model.unwrapped) for model in modules}
 
 
 def _measure_drift(
@@ -210,7 +209,7 @@ def _measure_drift(
     allowed = math.floor(tolerances.HALF.outlier_share * len(expected)) if is_converted else 0
     summary = f"{differing} of {len(expected)} records get other results from copies on the CPU"
     if differing > allowed:
-        raise SaveError(f"{summary}; the code may rely on hooks, on training mode, or on its device")
+        raise SaveError(f"{summary}; the code may rely on earlier records, or on its device")
     if differing:
         warnings.append(f"{summary}, which round differently than your own modules")
     return largest
@@ -256,7 +255,7 @@ def _record_case(recorder: CaseRecorder, run: Run) -> StoredRequest:
 
 
 def _record_probes(plain: PredictEnsemble, signature: Signature, probes: Sequence[Run]) -> Iterator[StoredRequest]:
-    """Yield the requests that fit the members. Any other would make each replica load the originals at its start."""
+    """Yield the requests that fit the members. Any other would make each replica run an own method at its start."""
     recorder = CaseRecorder(plain, signature)
     for run in probes:
         recorder.original_calls.clear()
@@ -270,11 +269,16 @@ def _describe_calls(
 ) -> dict[str, str]:
     assert plain.definition.predict is not None
     descriptions = {}
-    for name in plain.function.models:
-        methods = [call.method for call in plain.definition.predict.calls if call.model == name]
-        parts = ["its calls are planned" if each == CALL else f"its calls of `{each}` are planned" for each in methods]
-        if name in original_calls:
+    pairs = list(zip(plain.definition.predict.calls, plain.definition.models, strict=True))
+    for name in plain.program.models:
+        methods = {model.member: call.method for call, model in pairs if call.model == name}
+        parts = list(map(_describe_method, methods.values()))
+        if name in obstacles or not original_calls.keys().isdisjoint(methods):
             cause = obstacles.get(name, "they do not fit a member")
-            parts.append(f"{'others' if methods else 'its calls'} run on the original model, because {cause}")
-        descriptions[name] = "; ".join(parts) or "no call of it was seen, so any will run on the original model"
+            parts.append(f"{'others' if methods else 'its calls'} run on its own method, because {cause}")
+        descriptions[name] = "; ".join(parts) or "no call of it is planned, so any runs on its own method"
     return descriptions
+
+
+def _describe_method(method: str) -> str:
+    return "its calls are planned" if method == CALL else f"its calls of `{method}` are planned"

@@ -1,4 +1,4 @@
-"""Chooses the calls of `predict` that become members. Any other call runs on its original model."""
+"""Chooses the calls of `predict` that become members. Any other call runs on the model's own method."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ import numpy as np
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.functions.layout import PlannedCall
 from ensemble_runtime.functions.predict.arguments import bind_arguments
-from ensemble_runtime.functions.predict.proxies import CALL
+from ensemble_runtime.functions.predict.methods import CALL
+from ensemble_runtime.functions.predict.whole import stand_for_workers
 from ensemble_runtime.functions.structures import find_form, flatten_arguments
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.tracing import TracedCall
@@ -26,6 +27,8 @@ from ensemblectl.saving.running.plain import Flat, PlainEnsemble
 _MIN_SHARE = 0.25
 """Of a method's calls. Rarer options or forms of arguments probably come from the record."""
 _COMPARED_CALLS = 3
+_FAST_SECONDS = 1.0
+"""See `PlannedCall.is_fast`."""
 _FORWARD_METHODS = (CALL, "forward")
 # fmt: off
 _COMMON_OPTIONS = {
@@ -87,6 +90,14 @@ def plan_members(models: Mapping[str, Model], traces: Sequence[Sequence[TracedCa
     return members
 
 
+def plan_placeholder(name: str, records: int) -> PlannedMember:
+    """Return the member of a function that has no other; see `stand_for_workers`."""
+    (model,) = read_models({name: stand_for_workers})
+    row = Flat(*flatten_arguments(np.zeros((1, 1), np.float32)))
+    pattern = CallPattern(PlannedCall(model=name, method=CALL))
+    return PlannedMember(pattern, model, [[(row, row)]] * records)
+
+
 def _list_patterns(model: Model, calls: Sequence[TracedCall]) -> Iterator[CallPattern]:
     by_method: dict[str, list[TracedCall]] = {}
     for call in calls:
@@ -95,7 +106,10 @@ def _list_patterns(model: Model, calls: Sequence[TracedCall]) -> Iterator[CallPa
     for method, own_calls in by_method.items():
         options = _find_commonest([_read_options(model, call) for call in own_calls]) or ()
         parameters = _list_parameters(model, method)
-        planned = PlannedCall(model=model.name, method=method, options=dict(options), parameters=parameters)
+        is_fast = min(call.seconds for call in own_calls) < _FAST_SECONDS
+        planned = PlannedCall(
+            model=model.name, method=method, options=dict(options), parameters=parameters, is_fast=is_fast
+        )
         forms = [_describe_form(arguments) for arguments, _ in CallPattern(planned).select(own_calls)]
         if forms:
             yield CallPattern(planned, _find_commonest(forms))

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 
+from ensemblectl.saving.packing.user_code import is_user_module
 from ensemblectl.saving.reading.module_state import preserve_module
 
 
-def read_versions(module: Any) -> list[tuple[int, int]]:
-    """Return a value that changes whenever a weight of a module is written or replaced."""
-    weights = [weight for weight in module.parameters() if not weight.is_inference()]
-    return [(weight.data_ptr(), weight._version) for weight in weights]
+@contextmanager
+def record_writes(model: Any) -> Iterator[list[str]]:
+    """Collect the attributes of a module and its parts that the user's code assigns, even if it keeps their values."""
+    parts = set(map(id, model.modules()))
+    written: list[str] = []
+    assign = torch.nn.Module.__setattr__
+
+    def record(module: Any, name: str, value: Any) -> None:
+        caller = sys.modules.get(str(sys._getframe(1).f_globals.get("__name__")))
+        if id(module) in parts and is_user_module(caller):
+            written.append(name)
+        assign(module, name, value)
+
+    torch.nn.Module.__setattr__ = record
+    try:
+        yield written
+    finally:
+        torch.nn.Module.__setattr__ = assign
 
 
 @contextmanager

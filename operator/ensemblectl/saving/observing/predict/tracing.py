@@ -1,21 +1,26 @@
-"""Runs `predict` as a transform worker will, with the original models in place of the members."""
+"""Runs `predict` as a transform worker will, from its pickle, and records the calls of its models."""
 
 from __future__ import annotations
 
 import io
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-from ensemble_runtime.devices.placement import ON_CPU, apply_placement, load_pickle
+from ensemble_runtime.devices.placement import ON_CPU, Placement, apply_placement, load_pickle
 from ensemble_runtime.functions.archive import MODULES_KEY
+from ensemble_runtime.functions.layout import MODELS_KEY
 from ensemble_runtime.functions.predict.arguments import needs_gradients
-from ensemble_runtime.functions.predict.proxies import Router, connect_proxies
+from ensemble_runtime.functions.predict.methods import ROUTED_METHODS, Method, route_method
+from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.functions.structures import flatten_arguments, flatten_output, to_array
 from ensemblectl.saving.packing.pickling import pickle_objects
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.running.plain import Flat, copy_leaf
 
 
@@ -28,63 +33,29 @@ class TracedCall:
     arguments: Flat
     """The pair of its positional and its keyword arguments."""
     output: Flat
+    seconds: float
+    """The CPU time of the own method."""
 
 
-class TracingRouter(Router):
-    """Calls the original models, and records that."""
-
-    def __init__(self, models: Mapping[str, Model], before_call: Callable[[Sequence[Any]], None] | None = None) -> None:
-        """`before_call` gets the arrays of each call."""
-        super().__init__()
-        self.calls: list[TracedCall] = []
-        self.obstacles: dict[str, str] = {}
-        """By model, why some call of it cannot go to a member."""
-        self.has_gradients = False
-        self._models = models
-        self._before_call = before_call
-
-    def load_original(self, name: str) -> Any:
-        """See `Router.load_original`."""
-        self.obstacles.setdefault(name, f"the code uses its `{self.touched[name]}`")
-        return self._models[name].unwrapped
-
-    def call_model(self, name: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """See `Router.call_model`."""
-        arguments = self._copy_arguments(name, args, kwargs)
-        if self._before_call is not None:
-            self._before_call(() if arguments is None else arguments.leaves)
-        model = self._models[name]
-        with model.mode or nullcontext():
-            output = getattr(model.unwrapped, method)(*args, **kwargs)
-        if arguments is not None and name not in self.touched:
-            structure, leaves = flatten_output(output, keeps_objects=True, keeps_types=True)
-            arrays = [to_array(leaf).copy() for leaf in leaves]
-            self.calls.append(TracedCall(name, method, arguments, Flat(structure, arrays)))
-        return output
-
-    def _copy_arguments(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flat | None:
-        try:
-            structure, leaves = flatten_arguments((args, kwargs))
-        except TypeError as error:
-            self.obstacles.setdefault(name, f"its arguments cannot be sent to another process: {error}")
-            return None
-        self.has_gradients |= needs_gradients(leaves)
-        return Flat(structure, list(map(copy_leaf, leaves)))
-
-
-class ProxiedFunction:
-    """A copy of `predict` from its pickle. It shares no object with the user's."""
+class ProgramCopy:
+    """`predict` and its models, from their pickle. They share no object with the user's."""
 
     def __init__(self, function: Callable[[Any], Any], models: Sequence[Model]) -> None:
         """Raise `SaveError` if the function cannot be pickled."""
-        self.models = {model.name: model for model in models}
-        pickled = pickle_objects("function 'predict'", {"predict": function}, (), members=models, has_proxies=True)
-        self._objects = load_pickle(io.BytesIO(pickled.content), ON_CPU)
-        connect_proxies(self._objects, lambda: TracingRouter(self.models))
+        self.originals = {model.name: model for model in models}
+        self.widens_halves = any(model.widens_halves for model in models)
+        pickled = pickle_objects("function 'predict'", {"predict": function}, (), members=models, keeps_models=True)
+        placement = Placement(widens_halves=self.widens_halves)
+        self._placement = placement if pickled.header.had_gpu or placement != ON_CPU else None
+        self._objects = load_pickle(io.BytesIO(pickled.content), placement)
+        self.models: Mapping[str, Any] = self._objects[MODELS_KEY]
+        self.states = {name: ModelState(model) for name, model in self.models.items()}
+        self.stateful: set[str] = set()
+        """The models whose own methods leave state behind."""
 
-    def call(self, router: Router, argument: Any) -> Any:
-        """Return the function's result, with a router for its calls."""
-        with router.activate(), apply_placement(), _replace_modules(self._objects[MODULES_KEY]):
+    def call(self, argument: Any) -> Any:
+        """Return the function's result."""
+        with apply_placement(self._placement), _replace_modules(self._objects[MODULES_KEY]):
             return self._objects["predict"](argument)
 
 
@@ -97,3 +68,80 @@ def _replace_modules(modules: Mapping[str, Any]) -> Iterator[None]:
         yield
     finally:
         sys.modules.update(earlier)
+
+
+class Tracer:
+    """Runs the function on the own methods, and records the outermost calls."""
+
+    def __init__(self, program: ProgramCopy, before_call: Callable[[Sequence[Any]], None] | None = None) -> None:
+        """`before_call` gets the arrays of each call."""
+        self.calls: list[TracedCall] = []
+        self.obstacles: dict[str, str] = {}
+        """By model, why some call of it cannot go to a member."""
+        self._program = program
+        self._before_call = before_call
+        self._thread = threading.local()
+
+    def call(self, argument: Any) -> Any:
+        """Return the function's result."""
+        with ExitStack() as undoing:
+            for name, model in self._program.models.items():
+                undos = [route_method(model, method, partial(self._trace, name, method)) for method in ROUTED_METHODS]
+                for undo in filter(None, undos):
+                    undoing.callback(undo)
+                if not any(undos):
+                    self.obstacles[name] = "a plain function has no method that could be replaced"
+            return self._program.call(argument)
+
+    def _trace(self, name: str, method: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if getattr(self._thread, "is_in_call", False):
+            return own(*args, **kwargs)
+        arguments = self._copy_arguments(name, args, kwargs)
+        if self._before_call is not None:
+            self._before_call(() if arguments is None else arguments.leaves)
+        is_unchanged = self._check_state(name)
+
+        started = time.process_time()
+        self._thread.is_in_call = True
+        try:
+            with self._record_writes(name) as written:
+                output = own(*args, **kwargs)
+        finally:
+            self._thread.is_in_call = False
+        seconds = time.process_time() - started
+
+        if written or (is_unchanged and self._program.states[name].has_kept_state()):
+            self._program.stateful.add(name)
+        elif is_unchanged and arguments is not None:
+            structure, leaves = flatten_output(output, keeps_objects=True, keeps_types=True)
+            arrays = [to_array(leaf).copy() for leaf in leaves]
+            self.calls.append(TracedCall(name, method, arguments, Flat(structure, arrays), seconds))
+        return output
+
+    def _check_state(self, name: str) -> bool:
+        state = self._program.states[name]
+        if not state.is_in_eval_mode():
+            self.obstacles.setdefault(name, "it is in training mode; call its `eval()`")
+            return False
+        if not state.is_unchanged():
+            self.obstacles.setdefault(name, "the function changes its weights or its settings")
+            return False
+        return True
+
+    def _record_writes(self, name: str) -> AbstractContextManager[Sequence[str]]:
+        if self._program.originals[name].kind is not Kind.TORCH:
+            return nullcontext(())
+        from ensemblectl.saving.observing.predict.torch_state import record_writes  # it imports torch
+
+        return record_writes(self._program.models[name])
+
+    def _copy_arguments(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flat | None:
+        try:
+            structure, leaves = flatten_arguments((args, kwargs))
+        except TypeError as error:
+            self.obstacles.setdefault(name, f"no tensors hold its arguments: {error}")
+            return None
+        if needs_gradients(leaves):
+            self.obstacles.setdefault(name, "the function takes gradients across its calls")
+            return None
+        return Flat(structure, list(map(copy_leaf, leaves)))

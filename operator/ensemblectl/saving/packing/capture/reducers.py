@@ -9,12 +9,13 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from operator import methodcaller
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.devices.captured_models import load_onnx_session, load_script_module
+from ensemble_runtime.functions.keras_models import PicklableKerasModel
 from ensemblectl.saving.packing.user_code import is_user_module
 
 _LOCK_FACTORIES = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
@@ -44,14 +45,9 @@ def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:
     return holders.get(min(compiled or holders, default=""))
 
 
-def is_lock(obj: object) -> bool:
-    """Return whether an object is a `Lock` or an `RLock` of `threading`."""
-    return type(obj) in _LOCK_FACTORIES
-
-
 def reduce_threading_object(obj: Any) -> Any:
     """Store a lock or a thread pool as a new one, because its state belongs to the threads of this process."""
-    if is_lock(obj):
+    if type(obj) in _LOCK_FACTORIES:
         return methodcaller(_LOCK_FACTORIES[type(obj)]), (threading,)
     if type(obj) is ThreadPoolExecutor and getattr(obj, "_initializer", None) is None:
         return ThreadPoolExecutor, (getattr(obj, "_max_workers", None),)
@@ -68,6 +64,31 @@ def reduce_compiled_model(obj: Any) -> Any:
     onnxruntime = sys.modules.get("onnxruntime")
     if onnxruntime is not None and type(obj) is onnxruntime.InferenceSession and hasattr(obj, "_model_path"):
         return load_onnx_session, (_read_session_model(obj),)
+    return NotImplemented
+
+
+def reduce_keras_model(obj: Any) -> Any:
+    """Store a Keras model with the user's own layers."""
+    for name in ("keras", "tf_keras"):
+        keras = sys.modules.get(name)
+        if keras is not None and issubclass(type(obj), getattr(keras, "Model", ())):
+            return PicklableKerasModel(keras, obj).__reduce__()
+    return NotImplemented
+
+
+def reduce_torch_wrapper(obj: Any) -> Any:
+    """Store what `torch.compile` wraps, because an image has no compiler. Also store a parametrized module."""
+    torch = sys.modules.get("torch")
+    if torch is None:
+        return NotImplemented
+    if isinstance(obj, FunctionType) and hasattr(obj, "_torchdynamo_orig_callable"):
+        return next, (iter([obj._torchdynamo_orig_callable]),)
+    if not issubclass(type(obj), torch.nn.Module):
+        return NotImplemented
+    if "_orig_mod" in obj._modules:
+        return next, (iter([obj._orig_mod]),)
+    if torch.nn.utils.parametrize.is_parametrized(obj):  # its `__getstate__` raises an error
+        return object.__new__, (type(obj),), dict(vars(obj))
     return NotImplemented
 
 

@@ -1,0 +1,105 @@
+"""Passes the calls of some methods of a model to a handler. Pickles name `bind_method`.
+
+The model itself does not change. Its class gets a descriptor that returns the own method for any other object, so a
+copy or a pickle of the model has nothing of the handler.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+CALL = "__call__"
+ROUTED_METHODS = (CALL, "forward", "predict", "predict_proba", "decision_function")
+
+Method = Callable[..., Any]
+Handler = Callable[[Method, tuple[Any, ...], dict[str, Any]], Any]
+"""Returns the output of a call, given the model's own method, and the positional and the keyword arguments."""
+
+
+class _BoundRoute:
+    """Stands in for a bound method, with its attributes and its signature."""
+
+    def __init__(self, own: Method, handler: Handler) -> None:
+        self.__wrapped__ = own
+        self._handler = handler
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._handler(self.__wrapped__, args, kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self.__wrapped__,)
+
+
+class _RoutingDescriptor:
+    """Takes the place of a method in a class."""
+
+    def __init__(self, own: Any) -> None:
+        self.own = own
+        self.handlers: dict[int, Handler] = {}
+        """By the `id` of each routed object."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        own = self.own.__get__(instance, owner)
+        handler = self.handlers.get(id(instance))
+        return own if handler is None else _BoundRoute(own, handler)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A class that is pickled with its code gets its own method back."""
+        return next, (iter([self.own]),)
+
+
+def route_method(model: Any, name: str, handler: Handler) -> Callable[[], object] | None:
+    """Route a method, and return the function that undoes that. The caller keeps the model alive meanwhile.
+
+    Returns None if the method cannot be replaced, as for a plain function or a compiled class.
+    """
+    if not hasattr(model, name):  # TorchScript also stores a method among the attributes on its first use
+        return None
+    attributes = getattr(model, "__dict__", {})
+    if name != CALL and name in attributes:
+        own = attributes[name]
+        attributes[name] = _BoundRoute(own, handler)
+        return partial(attributes.update, {name: own})
+    return _route_in_class(model, name, handler)
+
+
+def _route_in_class(model: Any, name: str, handler: Handler) -> Callable[[], object] | None:
+    owner = type(model)
+    defined = vars(owner).get(name)
+    if isinstance(defined, _RoutingDescriptor):
+        defined.handlers[id(model)] = handler
+        return partial(defined.handlers.pop, id(model))
+
+    own = next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
+    is_method = hasattr(own, "__get__") and not inspect.isdatadescriptor(own)
+    if not is_method or isinstance(model, partial):
+        return None
+    descriptor = _RoutingDescriptor(own)
+    descriptor.handlers[id(model)] = handler
+    try:
+        setattr(owner, name, descriptor)
+    except TypeError:  # the class is compiled
+        return None
+    return partial(delattr, owner, name) if defined is None else partial(setattr, owner, name, defined)
+
+
+def get_own_attribute(value: Any) -> Any:
+    """Return an attribute of a class or of a model as it was before `route_method`."""
+    while isinstance(value, _RoutingDescriptor):
+        value = value.own
+    return value.__wrapped__ if isinstance(value, _BoundRoute) else value
+
+
+def bind_method(model: Any, name: str) -> Method:
+    """Stand in for a method that the code has captured. It is looked up late, when it may have been routed."""
+    return partial(_call_method, model, name)
+
+
+def _call_method(model: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    return getattr(model, name)(*args, **kwargs)

@@ -1,0 +1,142 @@
+"""Sends the calls of a record to the planned cells, and waits for their outputs; see `shm.transform_channel`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.shm.transform_channel import Command, Drop, Fill, Filled, Merge, Merged, Offer, Shapes, Start
+from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.transforms.records import CallSample, MemberCall, Place
+from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
+from ensemble_runtime.workers.transform.session import WorkerSession
+
+_SAMPLE_INTERVAL = 200
+"""After a sample, a member computes for this multiple of the own method's time."""
+
+
+class TaskDropped(BaseException):
+    """A call has no outputs, because its request has ended. It is not an `Exception`, which the code may catch."""
+
+
+class CellMembers(GuardedMembers):
+    """The members of a worker whose ensemble has cells."""
+
+    def __init__(
+        self,
+        guards: MemberGuards,
+        session: WorkerSession,
+        commands: Iterator[Command],
+        specs: Sequence[ItemSpec],
+        sampled: frozenset[str],
+    ) -> None:
+        """`specs` are the inputs of a row. Some calls of the `sampled` members also run on their own methods."""
+        super().__init__(guards, session)
+        self._commands = commands
+        self._specs = specs
+        self._calls_until_sample = dict.fromkeys(sampled, 0)
+        self.reads_members = False
+        """Whether the code needs each member's own outputs."""
+        self.hands_over = False
+        """Whether the gateway reads the outputs itself, so that a call ends once its rows are written."""
+
+    def begin(self, start: Start) -> None:
+        """See `GuardedMembers.begin`."""
+        super().begin(start)
+        self._is_dropped = False
+        self._has_sampled = False
+
+    def choose_place(self, member: str, size: int) -> Place:
+        """A record repeats at most one call, because the own method may be far slower than a GPU."""
+        if self._guards.is_switched_off(member):
+            return Place.OWN_METHOD
+        if member not in self._calls_until_sample:
+            return Place.MEMBER
+        self._calls_until_sample[member] -= 1
+        if self._calls_until_sample[member] >= 0 or self._has_sampled:
+            return Place.MEMBER
+        self._has_sampled = True
+        return Place.BOTH
+
+    def record_sample(self, sample: CallSample) -> bool:
+        """See `Members.record_sample`."""
+        if sample.member_seconds is not None:
+            cost = max(1.0, sample.own_seconds / sample.member_seconds)
+            self._calls_until_sample[sample.member] = round(_SAMPLE_INTERVAL * cost)
+        return super().record_sample(sample)
+
+    def predict(self, call: MemberCall) -> Tensors:
+        """See `Members.predict`.
+
+        Raises:
+            TaskDropped: The request has ended.
+        """
+        if self._is_dropped:
+            raise TaskDropped
+        with self._session.pause_group_timer():
+            return self._exchange(call)
+
+    def _exchange(self, call: MemberCall) -> Tensors:
+        task = self._start.task
+        count = count_rows(call.rows)
+        shapes = self._list_shapes(call.rows)
+        written = 0
+        received = 0
+        pieces = []
+        self._session.send(self._make_offer(call, shapes, written))
+        for command in self._commands:
+            if command.task != task:  # an earlier task was dropped after it had ended
+                continue
+            if isinstance(command, Drop):
+                break
+            if isinstance(command, Fill):
+                self._write_rows(call.rows, written, command, shapes)
+                written += command.rows
+                offers = [self._make_offer(call, shapes, written)] if written < count else []
+                self._session.send(Filled(task), *offers)
+                if self.hands_over:
+                    return {}
+            elif isinstance(command, Merge):
+                pieces.append(self._session.copy_outputs(command))
+                received += command.rows
+                self._session.send(Merged(task, received / count))
+                if received == count:
+                    return _join_outputs(pieces)
+        self._is_dropped = True
+        raise TaskDropped
+
+    def _list_shapes(self, rows: Tensors) -> Shapes:
+        shapes = []
+        for spec in self._specs:
+            values = rows.get(spec.name)
+            shapes.append(tuple(map(abs, spec.shape)) if values is None else values.shape[1:])
+        return tuple(shapes)
+
+    def _make_offer(self, call: MemberCall, shapes: Shapes, first: int) -> Offer:
+        count = count_rows(call.rows)
+        rows = min(count - first, self._start.max_rows)
+        owners = call.owners[first : first + rows] or [self.position] * rows
+        return Offer(
+            self._start.task,
+            rows,
+            shapes,
+            expected_rows=count // max(1, len(set(call.owners))),
+            needs_members=self.reads_members,
+            only=call.members,
+            owners=owners,
+        )
+
+    def _write_rows(self, rows: Tensors, first: int, fill: Fill, shapes: Shapes) -> None:
+        for spec, view in zip(self._specs, self._session.view_inputs(fill, shapes), strict=True):
+            # An input that its members do not read must not keep the values of an earlier request.
+            view[...] = rows[spec.name][first : first + fill.rows] if spec.name in rows else view.dtype.type()
+
+
+def _join_outputs(pieces: Sequence[Tensors]) -> Tensors:
+    if len(pieces) == 1:
+        return pieces[0]
+    names = set(pieces[0]).intersection(*pieces)  # with a quorum, a member may miss some rows
+    return {name: np.concatenate([piece[name] for piece in pieces]) for name in names}

@@ -1,0 +1,85 @@
+"""Compares sampled calls of members with the models' own methods, and switches off a member that differs."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from ensemble_runtime.compare.tolerances import INT8
+from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
+from ensemble_runtime.config.tolerances import get_rounding_tolerance
+from ensemble_runtime.engines.guard import EngineGuard
+from ensemble_runtime.engines.tuning_cache import TuningCache
+from ensemble_runtime.shm.transform_channel import Start
+from ensemble_runtime.shm.transform_table import CONVERSION, TransformTable
+from ensemble_runtime.transforms.records import CallSample, Members
+from ensemble_runtime.workers.transform.session import WorkerSession
+
+logger = logging.getLogger(__name__)
+
+
+class MemberGuards:
+    """One worker's guard of each member. A member that it switches off is off in all workers of its set."""
+
+    def __init__(self, config: RuntimeConfig, table: TransformTable, worker: int) -> None:
+        self._indices = {member.name: index for index, member in enumerate(config.members)}
+        self._flags = table.switched_off[table.find_set(worker)]
+        has_gpu = any(device.kind is not DeviceKind.CPU for device in config.devices) or bool(config.remotes)
+        kind = DeviceKind.GPU if has_gpu else DeviceKind.CPU
+        self._guards = {}
+        for member in config.members:
+            is_quantized = member.precision is Precision.INT8
+            tolerance = INT8.relative if is_quantized else get_rounding_tolerance(member.precision, kind)
+            self._guards[member.name] = EngineGuard(f"member '{member.name}'", [CONVERSION], tolerance, TuningCache())
+
+    def is_switched_off(self, member: str) -> bool:
+        """Return whether all calls of a member run on the model's own method."""
+        return bool(self._flags[self._indices[member]])
+
+    def switch_off(self, member: str, reason: str) -> None:
+        """Keep all further calls from a member."""
+        if not self.is_switched_off(member):
+            self._flags[self._indices[member]] = 1
+            logger.warning("member '%s': its calls now run on the model's own method, because %s", member, reason)
+
+    def compare(self, sample: CallSample) -> bool:
+        """Return whether a member has returned the own method's output, and switch it off if not."""
+        guard = self._guards[sample.member]
+        has_same_structure = len(sample.expected) == len(sample.actual)
+        if has_same_structure:
+            guard.compare(sample.expected, sample.actual, time.perf_counter())
+        if has_same_structure and not guard.is_demoted:
+            return True
+        self.switch_off(sample.member, "their outputs have differed")
+        return False
+
+
+class GuardedMembers(Members):
+    """What the members of a serving worker have in common, wherever they compute."""
+
+    def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
+        self._guards = guards
+        self._session = session
+        self.position = 0
+        """That of the running record in its group."""
+
+    def begin(self, start: Start) -> None:
+        """Serve the calls of a new task."""
+        self._start = start
+        self.position = 0
+
+    def record_sample(self, sample: CallSample) -> bool:
+        """See `Members.record_sample`."""
+        return sample.member_seconds is not None and self._guards.compare(sample)
+
+    def switch_off(self, member: str, reason: str) -> None:
+        """See `Members.switch_off`."""
+        self._guards.switch_off(member, reason)
+
+    def count_original_call(self) -> None:
+        """See `Members.count_original_call`."""
+        self._session.count_original_call()
+
+    def take_unknown_categories(self, position: int) -> list[tuple[str, str]]:
+        """Return each member and column for which a record has had an unknown category, unless the cells report it."""
+        return []

@@ -1,0 +1,110 @@
+"""Loads what a transform worker runs: the transforms of its version, and the members that run in place."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.config import Member, ModelFormat
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.transforms.spec import runs_records
+from ensemble_runtime.devices.binding import hide_gpus, thread_count
+from ensemble_runtime.devices.resources import core_quota
+from ensemble_runtime.devices.threads import limit_threads
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.shm.versions import LiveVersion
+from ensemble_runtime.transforms.chain import Chain
+from ensemble_runtime.transforms.records import find_predict_function
+from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.workers.prediction_process import create_instance
+
+
+@dataclass(frozen=True)
+class Program:
+    """A loaded version."""
+
+    version: LiveVersion
+    chain: Chain
+    models: Mapping[str, Model] = field(default_factory=dict)
+    """By name, the members that the worker computes itself."""
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether it is the start of a server that does its slow work later."""
+        return PROVISIONAL_VARIABLE in os.environ and self.version.number == 0
+
+
+def prepare_process(arena: Arena) -> int:
+    """Keep this process off the GPUs and size its thread pools. Return the cores that its transforms may use."""
+    hide_gpus()
+    if runs_records(arena.config):  # their concurrency comes from processes, and a pool would not survive a fork
+        limit_threads(1)
+        return 1
+    cores = min(len(os.sched_getaffinity(0)), core_quota())
+    # A pool's threads wait for each other, so those that a transform does not size itself avoid the cells' cores.
+    cell_cores = sum(thread_count(device) for device in arena.config.devices)
+    limit_threads(max(1, int((cores - cell_cores) // arena.transforms.count)))
+    return max(1, int(cores // arena.transforms.count))
+
+
+def load_transforms(version: LiveVersion, threads: int) -> Program:
+    """Return a version without its members.
+
+    Raises:
+        EnsembleError: A transform cannot be loaded.
+    """
+    return Program(version, load_chain(version.config, version.models, threads=threads))
+
+
+def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program:
+    """Load, tune and check the members of a version that runs in place, as a prediction process would.
+
+    Raises:
+        EnsembleError: A member cannot be loaded, or differs from the samples.
+    """
+    version = program.version
+    config = version.config
+    if not config.in_place:
+        return program
+
+    # The cells of the other set of workers may be serving, so the load must not touch their state.
+    view = arena.at(version)
+    view.state = memoryview(bytearray(view.state)).cast("Q")
+    view.tuning_caches = arena.list_tuning_caches(version.worker_set)
+    cells = {member.name: config.cells_of(member.name)[0] for member in config.members}
+    for cell in cells.values():
+        view.tuning_caches[cell].may_postpone = program.is_provisional
+        view.tuning_caches[cell].postpones_all = os.environ.get(PROVISIONAL_VARIABLE) == TUNE_ON_DEMAND
+
+    names = _select_members(program)
+    if program.is_provisional:
+        for member in config.members:
+            if member.name not in names and _has_engines(member):
+                view.tuning_caches[cells[member.name]].mark_postponed()
+    if not names:
+        return program
+    instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
+    return Program(version, program.chain, {name: instance.model(cells[name]) for name in names})
+
+
+def _select_members(program: Program) -> list[str]:
+    """Return the members to load. `predict` has its models' own methods, on which a provisional start begins."""
+    config = program.version.config
+    function = find_predict_function(program.chain)
+    if function is None:
+        return [member.name for member in config.members]
+    replaced = function.find_replaced_members(config)
+    names = []
+    for member in config.members:
+        may_be_faster = _has_engines(member) and not program.is_provisional
+        if may_be_faster or member.name in replaced:
+            names.append(member.name)
+    return names
+
+
+def _has_engines(member: Member) -> bool:
+    is_disabled = member.engines is not None and "*" in (member.engines.disable or ())
+    return member.model.format != ModelFormat.PYTHON and not is_disabled
