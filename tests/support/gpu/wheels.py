@@ -1,27 +1,59 @@
-"""Reads locked wheels from PyPI with HTTP range requests, and lists the GPU kernels in them."""
+"""Reads locked wheels from the configured package index with HTTP range requests, and lists the GPU kernels in them."""
 
 from __future__ import annotations
 
+import base64
+import html
 import io
-import json
+import os
 import re
 import struct
+import subprocess
+import sys
 import urllib.request
 import zipfile
 from collections import Counter
 from collections.abc import Iterator
+from http.client import HTTPResponse
 from pathlib import Path
-from urllib.parse import urljoin
+from urllib.parse import unquote, urljoin, urlsplit
 
 REQUIREMENTS = Path(__file__).parents[3] / "requirements"
 PROVIDER = "onnxruntime/capi/libonnxruntime_providers_cuda.so"
 _FATBIN = struct.pack("<IHH", 0xBA55ED50, 1, 16)
 _PTX, _ARCHITECTURE_SPECIFIC = 1, 0x100000
+# Only pip's own parser knows the precedence of its variables and files, and its default.
+_PRINT_PIP_INDEX = """
+from pip._internal.commands import create_command
+print(create_command("download").parse_args([])[0].index_url)
+"""
+
+
+def read_index_url() -> str:
+    """Return the index that uv's variable names, or else the one that pip uses."""
+    url = os.environ.get("UV_DEFAULT_INDEX")
+    if url:
+        return re.sub(r"^[\w.-]+=", "", url)  # uv also accepts NAME=URL
+    return subprocess.check_output([sys.executable, "-c", _PRINT_PIP_INDEX], text=True).strip()
+
+
+def _get(url: str, headers: dict[str, str]) -> HTTPResponse:
+    """Send a GET request. A mirror's URL may hold a login, which urllib would take for a part of the host."""
+    parts = urlsplit(url)
+    login, _, host = parts.netloc.rpartition("@")
+    request = urllib.request.Request(parts._replace(netloc=host).geturl(), headers=headers)
+    if login:
+        token = base64.b64encode(unquote(login).encode()).decode()
+        request.add_unredirected_header("Authorization", f"Basic {token}")
+    return urllib.request.urlopen(request, timeout=120)
 
 
 class _RemoteFile(io.RawIOBase):
-    def __init__(self, url: str, size: int) -> None:
-        self._url, self._size, self._position = url, size, 0
+    def __init__(self, url: str) -> None:
+        self._url, self._position = url, 0
+        with _get(url, {"Range": "bytes=0-0"}) as response:
+            assert response.status == 206, "the package index does not support range requests"
+            self._size = int(response.headers["Content-Range"].rpartition("/")[2])
 
     def readable(self) -> bool:
         return True
@@ -37,8 +69,7 @@ class _RemoteFile(io.RawIOBase):
         end = min(self._position + len(buffer), self._size)
         if end <= self._position:
             return 0
-        request = urllib.request.Request(self._url, headers={"Range": f"bytes={self._position}-{end - 1}"})
-        with urllib.request.urlopen(request, timeout=120) as response:
+        with _get(self._url, {"Range": f"bytes={self._position}-{end - 1}"}) as response:
             assert response.status == 206
             data = response.read()
         buffer[: len(data)] = data
@@ -53,13 +84,17 @@ def read_pins(lock: str) -> dict[str, str]:
 
 def open_wheel(lock: str, package: str) -> zipfile.ZipFile:
     """Open the wheel that an image installs from a lock file, for Python 3.11 on x86-64."""
-    index, hashes = f"https://pypi.org/simple/{package}/", (REQUIREMENTS / f"{lock}.lock").read_text()
-    request = urllib.request.Request(index, headers={"Accept": "application/vnd.pypi.simple.v1+json"})
-    with urllib.request.urlopen(request, timeout=120) as response:
-        files = json.load(response)["files"]
-    wanted = [x for x in files if re.search(r"-(cp311|py3)-.*linux.*x86_64", x["filename"])]
-    file = next(x for x in wanted if x["hashes"]["sha256"] in hashes)
-    return zipfile.ZipFile(io.BufferedReader(_RemoteFile(urljoin(index, file["url"]), file["size"]), 2**23))
+    hashes = re.findall(r"sha256:(\w+)", (REQUIREMENTS / f"{lock}.lock").read_text())
+    page_url = f"{read_index_url().rstrip('/')}/{package}/"
+    with _get(page_url, {"Accept": "text/html"}) as response:  # not every mirror serves the JSON form
+        page = response.read().decode()
+
+    for link, digest in re.findall(r'href="([^"]+)#sha256=(\w+)"', page):
+        is_for_images = re.search(r"-(cp311|py3)-[^/]*linux[^/]*x86_64", link) is not None
+        if is_for_images and digest in hashes:
+            wheel = _RemoteFile(urljoin(page_url, html.unescape(link)))
+            return zipfile.ZipFile(io.BufferedReader(wheel, 2**23))
+    raise LookupError(f"{package}: the package index lists no wheel with a hash from {lock}.lock")
 
 
 def list_torch_kernels(wheel: zipfile.ZipFile) -> set[str]:
