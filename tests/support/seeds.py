@@ -10,6 +10,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from support.selection import ROOT, read_commit_date
+
 SEED_VARIABLE = "ENSEMBLES_SEED"
 
 
@@ -53,7 +55,7 @@ def seed_hypothesis(config: pytest.Config) -> None:
 
 
 def rotate_slow_cases(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep `count` slow cases of each test that is marked `rotate(count)`. The seed selects them."""
+    """Keep `count` slow cases of each test marked `rotate(count)`. The seed or else the commit's date selects them."""
     cases: dict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
     for item in items:
         marker = item.get_closest_marker("rotate")
@@ -61,9 +63,16 @@ def rotate_slow_cases(config: pytest.Config, items: list[pytest.Item]) -> None:
             function = item.nodeid.partition("[")[0]
             cases[function, marker.args[0]].append(item)
 
+    turn = read_seed()
+    if turn is None:
+        turn = read_commit_date(ROOT).toordinal()
+
     resting: set[pytest.Item] = set()
     for (function, count), slow_cases in cases.items():
-        random.Random(f"{function} {read_seed()}").shuffle(slow_cases)
-        resting.update(slow_cases[count:])
+        # The order is the same in every run, so each date continues with the cases after those of the day before.
+        random.Random(function).shuffle(slow_cases)
+        start = turn * count % len(slow_cases)
+        queue = slow_cases[start:] + slow_cases[:start]
+        resting.update(queue[count:])
     config.hook.pytest_deselected(items=list(resting))
     items[:] = [item for item in items if item not in resting]
