@@ -41,6 +41,8 @@ SLOW_runtime := $(addprefix tests/integration/,gateway members partition pipelin
 INTEGRATION_FOLDERS := $(patsubst %/,%,$(sort $(dir $(wildcard tests/integration/*/test_*.py))))
 SLOW_toolkit := $(filter-out $(SLOW_integrations) $(SLOW_runtime),$(INTEGRATION_FOLDERS)) tests/smoke tests/unit
 COMPATIBILITY_WORKERS ?= 2
+# The files of test-compatibility and test-pooled: all, selected (by CI, for this commit) or left-out.
+SELECTION := all
 PYTEST := $(BIN)/pytest
 # The tiers of `make test-resume`. test-gpu is not among them, because it changes .venv.
 TIERS := test-all test-slow test-hub test-full-image
@@ -76,7 +78,7 @@ test-integration: typecheck ## Check types, then run the integration tests and t
 		-m "(integration or lengthy) and not ($(SYSTEM) or $(SCHEDULED))"
 
 test-compatibility: $(DEV_READY) ## Run the quick start with the lowest versions, and on the newest Python (needs PyPI)
-	$(PYTEST) tests/compatibility --numprocesses $(COMPATIBILITY_WORKERS) --durations 10 -m "not ($(SCHEDULED))"
+	$(PYTEST) tests/compatibility --selection=$(SELECTION) --numprocesses $(COMPATIBILITY_WORKERS) --durations 10 -m "not ($(SCHEDULED))"
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(BIN)/python tests/support/downloads.py system
@@ -84,11 +86,15 @@ test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extend
 
 .PHONY: test-pooled
 test-pooled: typecheck announce ## Run the integration and system tests together, so that some compute while others wait
-	$(BIN)/python tests/support/downloads.py system
-	$(ENCLOSED) $(PYTEST) $(TESTS) --numprocesses 4 --durations 10 \
+	$(BIN)/python tests/support/downloads.py system --selection=$(SELECTION)
+	$(ENCLOSED) $(PYTEST) $(TESTS) --selection=$(SELECTION) --numprocesses 4 --durations 10 \
 		-m "(integration or lengthy or $(SYSTEM)) and not ($(SCHEDULED))"
 
-test-all: test test-compatibility test-pooled ## Run all that CI runs
+test-all: test test-compatibility test-pooled ## Run every test that CI selects from
+
+.PHONY: test-left-out
+test-left-out: ## Run the files that CI leaves out on this commit
+	$(MAKE) --keep-going test-compatibility test-pooled SELECTION=left-out
 
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow

@@ -30,6 +30,23 @@ jobs:
             exit 1
           fi
 
+  test-all:
+    name: Run all the tests, of which the Test workflow runs a selection
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0  # the upgrade tests run earlier releases
+      - uses: ./.github/actions/prepare-runner
+        with:
+          cache: system
+      - name: Run the tests
+        run: sudo env "PATH=$PATH" CI=true make --keep-going test-all
+      - name: Let the runner save the cache
+        run: sudo chown -R "$USER" ~/.cache/ensembles
+
   build:
     name: Build the release files and the documentation
     runs-on: ubuntu-24.04
@@ -66,7 +83,7 @@ jobs:
   # Each image is pushed under a tag of its commit. The version's tags are created only after all images have succeeded.
   images:
     name: Build ${{ matrix.image }}${{ matrix.suffix }} for ${{ matrix.arch }}
-    needs: [test, build]
+    needs: [test, test-all, build]
     runs-on: ${{ matrix.arch == 'arm64' && 'ubuntu-24.04-arm' || 'ubuntu-24.04' }}
     permissions:
       contents: read

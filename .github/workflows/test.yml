@@ -11,14 +11,14 @@ permissions:
 
 jobs:
   test:
-    name: Lint, types, and all tests that are not scheduled
+    name: Lint, types, and the tests that this commit selects
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0  # the upgrade tests run earlier releases
+          fetch-depth: 0  # the upgrade tests run earlier releases, and the selection reads the latest commits
       - uses: ./.github/actions/prepare-runner
         with:
           cache: system

@@ -1,4 +1,4 @@
-# Runs the tests that take too long for every push, and the property tests with a new seed.
+# Runs every test that needs no GPU, and the property tests with a new seed. A push runs only a selection.
 name: Thorough
 
 on:
@@ -14,6 +14,23 @@ env:
   ENSEMBLES_SEED: ${{ github.run_id }}
 
 jobs:
+  all:
+    name: make test-all
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0  # the upgrade tests run earlier releases
+      - uses: ./.github/actions/prepare-runner
+        with:
+          cache: system
+      - name: Run the tests
+        run: sudo env "PATH=$PATH" "ENSEMBLES_SEED=$ENSEMBLES_SEED" CI=true make --keep-going test-all
+      - name: Let the runner save the cache
+        run: sudo chown -R "$USER" ~/.cache/ensembles
+
   slow:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
@@ -45,8 +62,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The last two have the property tests and the fleet simulation.
-        target: [test-hub, test-full-image, test-quick, test-integration]
+        target: [test-hub, test-full-image]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -9,14 +9,14 @@ from __future__ import annotations
 import argparse
 import shutil
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).parents[1])
 
-from support import autogluon_predictors, built_images, third_party
+from support import autogluon_predictors, built_images, selection, third_party
 from support.gpu import real_provider
 from support.hub_models import provide_distilbert
 from support.nnunet.folders import provide_nnunet, provide_two_folds
@@ -51,6 +51,9 @@ SYSTEM: Providers = {
     "gateway-api": partial(provide_for_go, add_ons.provide_gateway_api),
 }
 """For `make test-system`, and so for CI, which starts with empty caches."""
+
+USED_THROUGH = {"onnxruntime-gpu": "support.gpu", "gateway-api": "run_traefik"}
+"""Only test files that contain this text need the download. The README's comparisons need the rest of `SYSTEM`."""
 
 SLOW: Providers = {
     "autogluon": autogluon_predictors.provide_autogluon,
@@ -94,17 +97,27 @@ FULL_IMAGE: Providers = {
 SUITES = {"system": SYSTEM, "slow": SLOW, "full-image": FULL_IMAGE}
 
 
+def list_needed(providers: Providers, sources: Iterable[str]) -> list[str]:
+    """Return the names of the providers that test files with these sources may need."""
+    text = "\n".join(sources)
+    unused = {name for name, sign in USED_THROUGH.items() if sign not in text}
+    return [name for name in providers if name not in unused]
+
+
 def main() -> None:
     """Run from the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("suite", choices=SUITES)
     parser.add_argument("names", nargs="*", metavar="NAME", help="provide only these (default: all of the suite)")
+    parser.add_argument("--selection", choices=selection.PARTS, default="all", help="provide only for these test files")
     options = parser.parse_args()
     providers = SUITES[options.suite]
     for name in options.names:
         if name not in providers:
             parser.error(f"got '{name}', expected one of {', '.join(providers)}")
-    for name in options.names or providers:
+    files = selection.read_selection(selection.ROOT).list_files(options.selection)
+    sources = [(selection.ROOT / file).read_text() for file in files]
+    for name in options.names or list_needed(providers, sources):
         print(f"providing {name} ...", flush=True)
         providers[name]()
 

@@ -24,6 +24,8 @@ class Selection:
     paths: tuple[Path, ...]
     expression: str
     """The argument of `-m`."""
+    part: str
+    """The argument of `--selection`. Over a week, `selected` amounts to `all`."""
 
     def collects(self, file: Path) -> bool:
         """Return whether the command reads this file."""
@@ -67,13 +69,15 @@ def read_make_selections(*targets: str) -> list[Selection]:
     environment = {"PATH": os.environ["PATH"]}  # without the variables of a calling make
     output = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, env=environment, text=True)
     recipes = output.replace("\\\n", " ")
+    recipes = re.sub(r"^make .*", "", recipes, flags=re.MULTILINE)  # its variables may name pytest, but do not run it
 
     selections = []
     for arguments in re.findall(r"/pytest (.*)", recipes):
         words = shlex.split(arguments)
         paths = tuple(ROOT / word for word in words if word.startswith("tests/"))
         expression = words[words.index("-m") + 1] if "-m" in words else ""
-        selections.append(Selection(paths, expression))
+        option = re.search(r"--selection=(\S+)", arguments)
+        selections.append(Selection(paths, expression, option[1] if option else "all"))
     return selections
 
 

@@ -48,6 +48,41 @@ def test_a_workflow_runs_every_test_whatever_its_markers() -> None:
     assert not find_unselected(read_selections("test.yml") + read_selections("thorough.yml"))
 
 
+def test_scheduled_workflow_runs_every_test_without_a_selection() -> None:
+    selections = read_selections("thorough.yml")
+    assert {selection.part for selection in selections} == {"all"}
+    assert not find_unselected(selections)
+
+
+def test_release_waits_for_every_test_that_ci_selects_from() -> None:
+    assert read_selections("release.yml") == read_make_selections("test-all")
+    jobs = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())["jobs"]
+    assert "test-all" in jobs["images"]["needs"]
+
+
+@pytest.mark.parametrize(
+    ("target", "part"), [("test-all", "all"), ("test-resume", "all"), ("test-left-out", "left-out")]
+)
+def test_target_runs_its_part_of_the_files(target: str, part: str) -> None:
+    assert {selection.part for selection in read_make_selections(target)} == {part}
+
+
+def test_ci_runs_the_readme_command_whole_and_a_selection_of_the_other_tiers() -> None:
+    output = subprocess.check_output([ROOT / ".ci" / "run", "--dry-run"], text=True)
+    commands = re.findall(r"^would run: make (.*)", output, re.MULTILINE)
+    selections = []
+    for command in commands:
+        selections += read_make_selections(*command.split())
+
+    expected = read_make_selections("test") + read_make_selections(
+        "test-compatibility", "test-pooled", "SELECTION=selected"
+    )
+    assert selections == expected
+    assert [selection.part for selection in selections] == ["all", "selected", "selected"]
+    assert "lint typecheck" in commands
+    assert "make test-left-out" in output
+
+
 def test_a_tier_that_no_workflow_runs_is_noticed() -> None:
     unselected = find_unselected(read_selections("test.yml") + read_make_selections("test-slow", "test-hub"))
     assert {file.name for file in unselected} == {"slow_full_image.py", "slow_nnunet_image.py"}
