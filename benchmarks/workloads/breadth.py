@@ -55,6 +55,7 @@ from benchmarks.workloads.breadth_models import (
     Workload,
 )
 from benchmarks.workloads.breadth_onnx import ConvertedPipelines
+from benchmarks.workloads.breadth_projects import PROJECT_WORKLOADS
 
 WARM_SECONDS = 2
 TRIAL_SECONDS = 1.5
@@ -248,6 +249,9 @@ def is_same_result(result: Any, expected: Any) -> bool:
     if isinstance(expected, dict):
         has_keys = result.keys() == expected.keys()
         return has_keys and all(is_same_result(result[key], value) for key, value in expected.items())
+    if isinstance(expected, list) and any(isinstance(value, dict) for value in expected):
+        has_length = isinstance(result, list) and len(result) == len(expected)
+        return has_length and all(map(is_same_result, result, expected))
     if isinstance(expected, str):
         return bool(result == expected)
     return np.allclose(np.reshape(result, np.shape(expected)), expected, rtol=0, atol=TOLERANCE)
@@ -406,7 +410,8 @@ def describe_method(workloads: Sequence[Workload | FunctionWorkload], effort: Ef
     """Return the text above the table."""
     ensembles = "; ".join(f"`{workload.name}` is {workload.description}" for workload in workloads)
     return (
-        f"{ensembles}. The models have their libraries' default settings, and are trained on {TRAINING_ROWS:,} "
+        f"{ensembles}. Except in the ensembles that resemble public projects (breadth_projects.py), "
+        f"the models have their libraries' default settings, and are trained on {TRAINING_ROWS:,} "
         "synthetic rows: texts, or 32 numbers with 3% nulls and 8 categories. On a table, each scikit-learn member is "
         f"a pipeline with a ColumnTransformer. wrk posts {RECORDS} different JSON records, one in each request, over "
         f"{Workload.connections} connections from the same cores. "
@@ -427,7 +432,7 @@ def describe_method(workloads: Sequence[Workload | FunctionWorkload], effort: Ef
 
 def select_workloads() -> list[Workload | FunctionWorkload]:
     """Return the ensembles that the variable ONLY names, or all."""
-    workloads = {workload.name: workload for workload in (*WORKLOADS, *FUNCTION_WORKLOADS)}
+    workloads = {workload.name: workload for workload in (*WORKLOADS, *FUNCTION_WORKLOADS, *PROJECT_WORKLOADS)}
     only = os.environ.get("ONLY")
     names = only.split(",") if only else list(workloads)
     if not set(names) <= set(workloads):

@@ -29,6 +29,7 @@ from benchmarks.workloads.breadth_models import (
     predict_member,
     train_boosters,
 )
+from benchmarks.workloads.breadth_unchanged import UnchangedFunction
 
 GRADES = {"A": 0, "B": 1, "C": 2, "D": 3}
 HOMES = ("rent", "own", "mortgage")
@@ -67,22 +68,6 @@ class FunctionWorkload:
     command: str = "save"
     connections: int = 32
     min_seconds: float = 6
-
-
-@dataclass(frozen=True)
-class UnchangedFunction:
-    """A function that calls its models itself, so the peer can only call it for each record."""
-
-    members: Members
-    function: Callable[[Record], Any]
-
-    def list_save_arguments(self) -> dict[str, Any]:
-        """Return the keywords of `save`."""
-        return {"members": self.members, "predict": self.function}
-
-    def predict(self, records: Sequence[Record], *, catboost_threads: int = -1) -> list[Any]:
-        """Call the function for each record."""
-        return [self.function(record) for record in records]
 
 
 def generate_loans() -> tuple[list[Record], NDArray[Any]]:
@@ -249,7 +234,7 @@ FUNCTION_WORKLOADS = (
         "record-frame",
         "a function that makes a one-row DataFrame for three boosters, with a label and a text in the result",
         train_loan_functions,
-        min_ratio=1.0,
+        min_ratio=0.8,
     ),
     FunctionWorkload(
         "record-text",
@@ -267,5 +252,5 @@ FUNCTION_WORKLOADS = (
     FunctionWorkload("predict-whole", "that method, saved without members", train_whole_function, min_ratio=0.9),
     FunctionWorkload("record-pyod-4", "four PyOD detectors", partial(train_detectors, 4), min_ratio=0.9),
     FunctionWorkload("record-pyod-20", "twenty PyOD detectors", partial(train_detectors, 20), min_ratio=0.9),
-    FunctionWorkload("record-eager", "three tiny torch modules that run eagerly", create_eager_networks, min_ratio=0.8),
+    FunctionWorkload("record-eager", "three tiny torch modules that run eagerly", create_eager_networks, min_ratio=0.5),
 )

@@ -1,0 +1,23 @@
+"""A function of breadth.py that `save` gets as `predict`. The peer imports this module, so it imports no library."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(frozen=True)
+class UnchangedFunction:
+    """A function that calls its models itself, so the peer can only call it for each record."""
+
+    members: dict[str, Any]
+    function: Callable[[dict[str, Any]], Any]
+
+    def list_save_arguments(self) -> dict[str, Any]:
+        """Return the keywords of `save`."""
+        return {"members": self.members, "predict": self.function}
+
+    def predict(self, records: Sequence[dict[str, Any]], *, catboost_threads: int = -1) -> list[Any]:
+        """Call the function for each record."""
+        return [self.function(record) for record in records]
