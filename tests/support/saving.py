@@ -22,6 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from ensemblectl import Ensemble
 from ensemblectl.local.serving import find_free_port
+from support.testbed.processes import wait_for
 
 
 def softmax(logits: np.ndarray, axis: int = -1) -> np.ndarray:
@@ -137,3 +138,13 @@ def sum_metric(url: str, name: str) -> float:
     for family in text_string_to_metric_families(requests.get(f"{url}/metrics", timeout=60).text):
         total += sum(sample.value for sample in family.samples if sample.name == name)
     return total
+
+
+def wait_for_engines(url: str) -> None:
+    """Wait until a provisional start has loaded and tuned its engines."""
+
+    def is_tuned() -> bool:
+        (statistics,) = requests.get(f"{url}/v2/models/stats", timeout=60).json()["model_stats"]
+        return not (statistics.get("update") or {}).get("tuning")
+
+    wait_for(is_tuned, "the engines")

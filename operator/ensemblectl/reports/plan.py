@@ -7,7 +7,7 @@ from html import escape
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from ensemble_operator.planner import OneMore, Plan, Saving, TransformPlan
+from ensemble_operator.planner import OneMore, Plan, Saving
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion
 from ensemblectl.messages import format_duration
 from ensemblectl.reports.html import ACCENT, PRIMARY, bar, chart, figures, html_page, natural, round_figure, table
@@ -135,10 +135,14 @@ def describe_shared_layers(members: Sequence[str], saved: float) -> str:
     return f"{', '.join(members)}: shared layers save {saved:.0%} of the time, so {cost}"
 
 
-def describe_transform(transform: TransformPlan) -> str:
+def describe_transform(plan: Plan) -> str:
     """Describe the cost of a plan's transforms, the item that it applies to, and their cores and workers."""
+    transform = plan.transform
+    assert transform is not None
     stage = transform.stage
     workers = f"{transform.workers} worker{'s' * (transform.workers > 1)}"
+    if plan.is_in_place:
+        workers += " with the members in place"
     if stage.seconds is None:
         return f"{stage.name}: {workers}; not profiled and not counted, as {stage.item}"
     cores = []
@@ -156,7 +160,7 @@ def describe_transform(transform: TransformPlan) -> str:
 def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> Iterator[tuple[str, str, str]]:
     unit = f"{plan.unit}/s"
     transform = plan.transform
-    remark = describe_gap(plan) if transform is None else describe_transform(transform)
+    remark = describe_gap(plan) if transform is None else describe_transform(plan)
     yield "Predicted throughput", f"{round_figure(plan.throughput)} {unit}", remark
     if measured is not None:
         ratio = measured / plan.throughput

@@ -47,7 +47,7 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
         yield "predicted", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
     else:
         yield "predicted", f"{format_number(plan.throughput)} {unit}"
-        yield "transform", describe_transform(transform)
+        yield "transform", describe_transform(plan)
         yield "members", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
     if measured is not None:
         yield "measured", f"{format_number(measured)} {unit}, {measured / plan.throughput:.0%} of the prediction"

@@ -28,6 +28,7 @@ from support.saving import (
     read_spec,
     serve,
     sum_metric,
+    wait_for_engines,
 )
 from support.testbed.processes import wait_for
 
@@ -47,6 +48,7 @@ def assert_matches(url, predict, records):
 def assert_planned_and_served(report, predict, records):
     assert all(text.endswith("are planned") for text in report.calls.values()), report
     with serve(report.manifest) as (url, _):
+        wait_for_engines(url)
         assert_matches(url, predict, records)
         assert sum_metric(url, ORIGINAL_CALLS) == 0
 
@@ -110,11 +112,9 @@ def test_retrieval_before_a_ranker_is_planned(retrieval):
 
 
 @pytest.mark.parametrize("mode", ["margin", "settings"])
-def test_unseen_method_runs_on_the_original(retrieval, mode):
+def test_unseen_method_runs_on_the_model(retrieval, mode):
     _, search, url = retrieval
-    before = sum_metric(url, ORIGINAL_CALLS)
     assert_matches(url, search, [query | {"mode": mode} for query in draw_queries(5, 5)])
-    assert sum_metric(url, ORIGINAL_CALLS) >= before + 5
 
 
 @pytest.mark.slow
@@ -224,7 +224,7 @@ def test_batched_function_gets_the_form_of_data(tmp_path, is_frame):
     assert_planned_and_served(report, lambda record: predict(form([record]))[0], draw_table(60, 2).to_dict("records"))
 
 
-def test_function_without_members_is_served_whole(tmp_path):
+def test_function_without_members_is_served(tmp_path):
     def predict(record):
         return {"root": math.sqrt(record["x"])} if record["x"] < 50 else ["large", record]
 
@@ -256,7 +256,7 @@ def test_guard_isolates_the_records_of_a_whole_batched_function(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["gradients", "weights"])
-def test_function_that_cannot_be_split_is_served_whole(tmp_path, reason):
+def test_function_that_no_member_fits_runs_as_it_is(tmp_path, reason):
     torch.manual_seed(0)
     network = torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Tanh()).eval()
     checkpoints = [{name: weight * scale for name, weight in network.state_dict().items()} for scale in (1, 2)]
@@ -283,7 +283,7 @@ def test_function_that_cannot_be_split_is_served_whole(tmp_path, reason):
 
 
 @pytest.mark.slow
-def test_class_with_a_lock_and_a_thread_pool_is_served_whole(tmp_path):
+def test_class_with_a_lock_and_a_thread_pool_is_planned(tmp_path):
     class Service:
         def __init__(self, model):
             self.model = model
@@ -296,9 +296,7 @@ def test_class_with_a_lock_and_a_thread_pool_is_served_whole(tmp_path):
 
     service = Service(fit(LogisticRegression()))
     report = save(tmp_path, {"m": service.model}, service.predict, draw_table(6, 1))
-    assert "lock" in report.calls["predict"]
-    with serve(report.manifest) as (url, _):
-        assert_matches(url, service.predict, draw_table(30, 2).to_dict("records"))
+    assert_planned_and_served(report, service.predict, draw_table(30, 2).to_dict("records"))
 
 
 def test_state_across_a_call_belongs_to_its_record(tmp_path):

@@ -31,7 +31,7 @@ def build_config(names=("float",), kind="CPU", **options):
     tensors = [{"name": "x", "datatype": "FP64", "shape": [1]}]
     table = tensors[0] | {"columns": ["a"], "columnTypes": ["Float"]}
     outputs = [{"name": name, **RESULTS[name][0]} for name in names]
-    options |= {"inputs": [table], "outputs": outputs, "predict": True, "sentRecords": True}
+    options |= {"inputs": [table], "outputs": outputs, "sentRecords": True}
     files = {"functions": {"uri": "file:///functions.zip"}}
     device = {"name": "device", "kind": kind, "type": "cpu-1", "memoryBytes": 1}
     document = {
@@ -57,8 +57,9 @@ class Gateway:
 
     def __init__(self, config):
         self.pipeline = SimpleNamespace(config=config)
-        self.queue = TaskQueue()
-        self.grouper = RecordGrouper(config, self.queue, SimpleNamespace(items=[0], cpu_nanoseconds=[0]))
+        self.queue = TaskQueue(is_one_at_a_time=True)
+        table = SimpleNamespace(finished_records=[100], code_nanoseconds=[10**7], takes_groups=[1])
+        self.grouper = RecordGrouper(config, self.queue, table, 0)
         self.workers = [WorkerConnection(number, 0, print, print) for number in range(2)]
 
     def submit(self, count, now, **options):
@@ -99,6 +100,12 @@ def test_record_waits_only_for_busy_cpus_and_without_a_priority(kind, priority, 
     gateway = Gateway(build_config(kind=kind))
     gateway.submit(CLIENTS, 0)
     assert len(gateway.submit(1, 0.001, priority=priority)) == groups
+
+
+def test_record_of_predict_never_waits_for_others():
+    gateway = Gateway(build_config(predict=True))
+    gateway.submit(CLIENTS, 0)
+    assert len(gateway.submit(1, 0.001)) == 1
 
 
 def test_record_of_an_analysis_is_not_held_up_by_a_waiting_one():

@@ -3,32 +3,36 @@
 from __future__ import annotations
 
 import json
+import time
 
 import numpy as np
 import pytest
-from ensemble_runtime.workers.transform.record_executor import RecordExecutor
-from ensemble_runtime.workers.transform.record_group import RecordGroup
 
 import ensemblectl
+from ensemble_runtime.functions.shared_calls import CallCosts
 from ensemble_runtime.gateway.telemetry.record_columns import view_inputs, view_results
 from ensemble_runtime.tables.sent_records import SENT_RECORD, pack_record
 from ensemble_runtime.transforms.base import InvalidItemError
-from ensemble_runtime.transforms.records import WHOLE_RESULT, RunContext, UnfitResultError
+from ensemble_runtime.transforms.records import WHOLE_RESULT, Members, RunContext, UnfitResultError
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemblectl.manifest_file import read_manifest
 
-JSON_ROUTE = RunContext(frozenset([WHOLE_RESULT]))
-
-
-class Switch:
-    has_stopped_merging = False
-
-    def stop_merging(self, tensor):
-        self.has_stopped_merging = True
+JSON_ROUTE = frozenset([WHOLE_RESULT])
 
 
 def add_columns(rows):
     return rows.sum(axis=1)
+
+
+class CountingMember(Members):
+    def __init__(self, transform):
+        self.calls = []
+        self._output = f"{transform.context.parts.outputs[0].name}@m"
+
+    def predict(self, call):
+        (rows,) = call.rows.values()
+        self.calls.append(len(rows))
+        return {self._output: add_columns(rows)}
 
 
 @pytest.fixture(scope="module")
@@ -55,63 +59,59 @@ def to_item(record):
     return {SENT_RECORD: np.frombuffer(pack_record(record), np.uint8)}
 
 
-def run_group(executor, records, context=JSON_ROUTE, max_rows=64):
-    """Return the outcome of each record, and the number of leases."""
-    group = RecordGroup(executor, list(map(to_item, records)), context)
-    group.advance()
-    (output,) = executor.transform.context.parts.outputs
-    leases = 0
-    while group.unfinished:
-        key, owners = group.find_next_rows(max_rows)
-        rows = np.empty((len(owners), *key.shapes[0]))
-        group.write_rows(key, [rows])
-        group.add_outputs({f"{output.name}@m": add_columns(rows)})
-        group.advance()
-        leases += 1
-    return [group.outcomes[position] for position in range(len(records))], leases
+def run_group(transform, records, wanted=JSON_ROUTE, ensemble=None):
+    """Return the outcome of each record, and the rows of each call."""
+    member = CountingMember(transform)
+    outcomes = transform.run_group(list(map(to_item, records)), RunContext(wanted, member, lambda: ensemble))
+    return list(outcomes), member.calls
 
 
-@pytest.mark.parametrize(("max_rows", "expected_leases"), [(64, 1), (4, 4), (1, 15)])
-def test_records_share_leases_and_keep_their_errors(saved, max_rows, expected_leases):
-    switch = Switch()
+@pytest.fixture(params=[True, False], ids=["slow members", "fast members"])
+def shares_calls(request, monkeypatch):
+    monkeypatch.setattr(CallCosts, "gains_from_sharing", request.param)
+    return request.param
+
+
+def test_records_share_a_call_and_keep_their_errors(saved, shares_calls):
     records = [{"rows": 1}, *({"x": float(rows), "rows": rows} for rows in range(1, 6))]
-    (error, *results), leases = run_group(RecordExecutor(saved[0], switch), records, max_rows=max_rows)
+
+    (error, *results), calls = run_group(saved[0], records)
     assert isinstance(error, InvalidItemError)
     assert [result["y"] for result in results] == [2, 8, 18, 32, 50]
-    assert leases == expected_leases
-    assert not switch.has_stopped_merging
+    assert calls == ([15] if shares_calls else [1, 2, 3, 4, 5])
 
 
-def test_guard_finds_state_on_a_branch_that_the_sample_lacks(saved):
-    assert not saved[0].keeps_state
-    switch = Switch()
-    executor = RecordExecutor(saved[0], switch)
-    records = [{"x": float(x), "rows": 1, "reads_state": True} for x in range(4)]
-    run_group(executor, records)
-    assert switch.has_stopped_merging
-    results, _ = run_group(executor, records)
+def test_state_on_a_branch_that_the_sample_lacks_belongs_to_its_record(saved, shares_calls):
+    assert not saved[0].layout.keeps_state
+    results, _ = run_group(saved[0], [{"x": float(x), "rows": 1, "reads_state": True} for x in range(4)])
     assert [result["y"] for result in results] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("call_seconds", "expected"), [(0.1, False), (100, True)])
+def test_call_is_shared_only_if_it_costs_more_than_another_preprocessing(call_seconds, expected):
+    costs = CallCosts()
+    preprocessed = time.perf_counter() - call_seconds
+    costs.record(preprocessed - 10, preprocessed)
+    assert costs.gains_from_sharing is expected
 
 
 @pytest.mark.parametrize("value", ["text", None, 2**60 + 1, [1.0, 2.0]])
 def test_result_that_no_tensor_holds_is_logged_whole_or_an_error(saved, value):
-    executor = RecordExecutor(saved[0], Switch())
     record = {"x": 1.0, "rows": 1, "y": value}
-    (result,), _ = run_group(executor, [record])
+    (result,), _ = run_group(saved[0], [record])
     assert json.loads(view_results(result)[WHOLE_RESULT].item()) == {"y": value}
     assert json.loads(view_inputs(to_item(record), saved[0].context.items.inputs)[SENT_RECORD].item()) == record
-    (error,), _ = run_group(executor, [record], RunContext(frozenset()))
+    (error,), _ = run_group(saved[0], [record], frozenset())
     assert isinstance(error, UnfitResultError)
 
 
 def test_original_of_a_replaced_member_is_not_used(saved):
     transform, spec = saved
-    executor = RecordExecutor(transform, Switch())
     records = [{"x": 1.0, "rows": 1, "width": 7}]
-    assert run_group(executor, records) == ([{"y": 7}], 0)
+    assert run_group(transform, records) == ([{"y": 7}], [])
 
     (member,) = spec.members
     member = member.model_copy(update={"model": member.model.model_copy(update={"sha256": "0" * 64})})
     replaced = spec.model_copy(update={"members": (member,)})
-    (error,), _ = run_group(executor, records, RunContext(frozenset(), lambda: replaced))
+    (error,), _ = run_group(transform, records, ensemble=replaced)
     assert "has been replaced" in str(error)
