@@ -35,8 +35,9 @@ _VARIED_RUNS = 2
 _COMPARED_RECORDS = 3
 _MAX_LABEL_CHARACTERS = 32
 _MEDIUM_WORDS = 150
-_LONG_WORDS = 20_000
-"""More than any tokenizer's limit."""
+_LONG_WORDS = (1000, 4000, 20_000, 40_000)
+"""The last two exceed any tokenizer's limit. Truncating a pair of texts that long would take gigabytes, so the probes
+end at the first two lengths that give equal shapes."""
 _LARGE_SIDE = 1024
 """A photo with a longer side is shrunk, and a smaller one enlarged."""
 
@@ -93,8 +94,9 @@ def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Pat
     may_be_tokenized = bool(lengthened) or not all(_has_only_labels(sample, column) for column in texts)
     longest = []
     # Without truncation, a model would get a huge input.
-    if may_be_tokenized and plain.prober.attempt(_truncates_texts, plain, sample, texts):
-        longest = run_resized([_lengthen_texts(sample, texts, _LONG_WORDS)])
+    truncated_words = plain.prober.attempt(_find_truncated_length, plain, sample, texts) if may_be_tokenized else None
+    if truncated_words is not None:
+        longest = run_resized([_lengthen_texts(sample, texts, truncated_words)])
     return Probes(missing, [*resized, *lengthened, *longest], next(iter(longest), None), results)
 
 
@@ -222,18 +224,23 @@ def _lengthen_texts(sample: Sample, columns: Sequence[Column], count: int) -> di
     return {name: " ".join(np.resize(own, count).tolist()) for name, own in sentences.items()}
 
 
-def _truncates_texts(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> bool:
-    """Return whether the functions' results are numbers whose shapes stop growing with the texts."""
-    shapes = []
-    for count in (_LONG_WORDS, 2 * _LONG_WORDS):
-        results = plain.preprocess(sample.change_first(_lengthen_texts(sample, columns, count)))
+def _find_truncated_length(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> int | None:
+    """Return a number of words beyond which the functions return numbers of the same shapes, if there is one."""
+    shorter_words = None
+    shorter_shapes = None
+    for words in _LONG_WORDS:
+        results = plain.preprocess(sample.change_first(_lengthen_texts(sample, columns, words)))
         if not all(flat.has_rows for flat in results):  # the whole text may be a part of the structure
-            return False
+            return None
         arrays = [to_array(leaf) for flat in results for leaf in flat.leaves]
         if any(values.dtype.kind == "O" for values in arrays):
-            return False
-        shapes.append([values.shape for values in arrays])
-    return shapes[0] == shapes[1]
+            return None
+        shapes = [values.shape for values in arrays]
+        if shapes == shorter_shapes:
+            return shorter_words
+        shorter_words = words
+        shorter_shapes = shapes
+    return None
 
 
 def _lengthen_tensors(layout: Record, record: dict[Any, Any]) -> list[dict[Any, Any]]:
