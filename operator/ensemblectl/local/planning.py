@@ -28,7 +28,7 @@ from ensemble_operator.manifests.planning_problem import (
 from ensemble_operator.manifests.profile_completion import add_missing_parts
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.manifests.shared_layers import has_sharing_candidates
-from ensemble_operator.manifests.transforms import find_transform_profile, format_transform_name
+from ensemble_operator.manifests.transforms import find_transform_profile, format_transform_name, get_transform_key
 from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles
@@ -59,6 +59,7 @@ from ensemblectl.local.profiling import Profiler
 from ensemblectl.local.shared_weights import may_share_layers
 from ensemblectl.local.training.selection import warn_about_versions
 from ensemblectl.local.transform_profiling import load_transform_profile
+from ensemblectl.local.unprofiled_plans import build_nominal_profiles, has_only_one_plan
 from ensemblectl.manifest_file import read_manifest, read_profiles
 from ensemblectl.messages import note, progress
 
@@ -154,6 +155,7 @@ def prepare_planning(
     quick: bool = False,
     data: SampleFile | None = None,
     has_few_rows: bool = False,
+    shows_plan: bool = True,
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
@@ -168,6 +170,7 @@ def prepare_planning(
         quick: Use quick profiles for members that have none. They are cached separately.
         data: The rows to profile on. Cached profiles of other rows are replaced.
         has_few_rows: Do not measure batched transforms. Their profile only sizes the workers, and one suffices.
+        shows_plan: Whether the plan's rates are needed. Without them, some ensembles need no profile.
 
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
@@ -184,6 +187,10 @@ def prepare_planning(
     physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
     spec = apply_length_limits(spec, digests, physical)
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
+    may_skip_profiles = quick and not shows_plan and data is None and not documents
+    if may_skip_profiles and has_only_one_plan(spec, devices) and not _has_transform_profile(spec):
+        nominal = build_nominal_profiles(spec, digests, devices)
+        return PlanningInput(ensemble, digests, devices, nominal, row_bytes, local_cores=count_local_cores())
     sample = read_sample(ensemble, data) if data else None
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
@@ -195,6 +202,10 @@ def prepare_planning(
     if spec.objective.goal is Goal.LATENCY and is_open:
         return _choose_core_sets(devices, profile_on)
     return profile_on(devices)
+
+
+def _has_transform_profile(spec: EnsembleSpec) -> bool:
+    return find_transform_profile(spec, _profile_store(spec).load([get_transform_key(spec)])) is not None
 
 
 def _import_member_libraries(spec: EnsembleSpec, devices: Sequence[Device]) -> AbstractContextManager[None]:

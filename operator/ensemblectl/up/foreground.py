@@ -51,6 +51,7 @@ def serve_manifest(
     *,
     verbose: bool,
     quick: bool,
+    shows_plan: bool,
     data: SampleFile | None,
     watch: bool,
     on_planned: Callable[[Deployment], None],
@@ -59,7 +60,7 @@ def serve_manifest(
     """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit. `on_ready` also receives the server's URL.
 
     With `quick`, missing profiles are only estimated, and engines are tuned while the server runs. With `watch`,
-    changes of the manifest are applied live.
+    changes of the manifest are applied live. See `prepare_planning` for `shows_plan`.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
@@ -75,7 +76,7 @@ def serve_manifest(
         ExitStack() as cleanup,
     ):
         startup.enter_context(summarize_messages(f"starting {file}", verbose=verbose))
-        prepared = prepare_planning(file, profiles, quick=quick, data=data)
+        prepared = prepare_planning(file, profiles, quick=quick, data=data, shows_plan=shows_plan)
         timer.end(Stage.PROFILING)
         deployment = _plan_deployment(prepared, listen)
         on_planned(deployment)

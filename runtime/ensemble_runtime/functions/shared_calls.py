@@ -17,7 +17,7 @@ from ensemble_runtime.transforms.base import Tensors, slice_rows
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import MemberCall, Members, are_equal_rows
 
-_MIN_COST_RATIO = 2
+_MIN_COST_RATIO = 1.3
 """A shared call pays if a single one takes this multiple of the preprocessing, which then runs twice."""
 
 

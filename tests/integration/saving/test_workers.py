@@ -19,6 +19,10 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
 import ensemblectl
+from ensemble_runtime.config import Listen
+from ensemblectl.local.planning import find_best_plans, prepare_planning
+from ensemblectl.local.profile_store import get_default_root
+from ensemblectl.local.serving import local_runtime_config
 from support.saving import (
     allow_rounding,
     make_customers,
@@ -164,3 +168,21 @@ def test_program_with_a_thread_is_loaded_by_each_worker(tmp_path):
     with serve(manifest, "--verbose") as (url, _):
         assert predict_concurrently(url, records) == list(map(predict, records))
     assert "has started a thread" in manifest.with_suffix(".log").read_text()
+
+
+def test_first_start_profiles_only_a_plan_that_it_shows(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    model, predict = make_service()
+    manifest = save(tmp_path, {"m": model}, predict, [{"x": 0.5}, {"x": 1.5}])
+
+    plans = []
+    for shows_plan in (False, True):
+        prepared = prepare_planning(manifest, (), quick=True, shows_plan=shows_plan)
+        plans.append(local_runtime_config(prepared, find_best_plans(prepared.problem)[0], Listen()))
+        assert any(get_default_root().rglob("*.json")) is shows_plan
+
+    unprofiled, profiled = plans
+    assert unprofiled.in_place and profiled.in_place
+    assert unprofiled.cells == profiled.cells
+    assert unprofiled.transform_worker_count == profiled.transform_worker_count
+    assert unprofiled.predicted_rows_per_second is None

@@ -150,7 +150,8 @@ def plan_transforms(
         spare = max(0.0, stage.cores - member_cores - host_cores)
     if stage.seconds is None:
         cores = 0 if stage.is_local else stage.cores
-        return TransformPlan(stage, cores, member_cores, stage.workers, member_rate, math.inf, is_bottleneck=False)
+        workers = stage.count_workers(member_cores) if stage.holds_worker else stage.workers
+        return TransformPlan(stage, cores, member_cores, workers, member_rate, math.inf, is_bottleneck=False)
 
     member_seconds = member_cores / member_rate
     cpu_capacity = max(member_cores + spare, _MIN_CORES) / (member_seconds + stage.seconds)

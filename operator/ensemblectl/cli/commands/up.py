@@ -65,6 +65,7 @@ def serve(
         profiles,
         verbose=verbose,
         quick=quick,
+        shows_plan=verbose or output is not OutputFormat.TABLE,
         data=data,
         watch=watch,
         on_planned=print_plan,

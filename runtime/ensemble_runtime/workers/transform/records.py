@@ -26,7 +26,7 @@ from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, M
 from ensemble_runtime.workers.transform.local_members import LocalMembers
 from ensemble_runtime.workers.transform.session import WorkerSession
 
-_REPORT_SECONDS = 0.01
+_REPORT_SECONDS = 0.05
 """The results of a group wait this long for further ones, because each reply wakes the gateway."""
 
 
