@@ -2127,7 +2127,8 @@ spec:
                     type: integer
                   transformWorkers:
                     description: 'Number of worker processes that run `transforms`, divided among the gateways. Default: as
-                      many as the plan needs, and at least two for each gateway, or one if all transforms are batched.'
+                      many as the plan needs, and at least two for each gateway, or one if all transforms are batched. A worker
+                      of saved record functions runs one record at a time.'
                     maximum: 256
                     minimum: 1
                     type: integer
