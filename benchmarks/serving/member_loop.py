@@ -28,7 +28,7 @@ FEATURES = 8
 CLASSES = 10
 WARM_SECONDS = 2
 TIMEOUT_SECONDS = 300
-MIN_RATIO = 0.8
+MIN_RATIO = 0.9
 RULE, LOOP = "rule", "loop"
 RECORDS = [{"x": row} for row in np.random.default_rng(0).normal(size=(64, FEATURES)).round(4).tolist()]
 

@@ -124,7 +124,8 @@ def select_files(sources: dict[str, str], changed_paths: list[str], day: date) -
         else:
             others.append(file)
 
-    candidates = [file for file in changed_paths if file in others and _can_add_tests(file, sources[file])]
+    changed_others = [file for file in changed_paths if file in others]
+    candidates = [file for file in changed_others if _can_add_tests(file, sources[file])]
     changed = candidates[:MAX_CHANGED_FILES]
     left_out = [file for file in others if file not in changed]
     return Selection(required, changed, sliced, left_out, candidates[MAX_CHANGED_FILES:])

@@ -10,6 +10,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
 from ensemble_operator.planner import Plan, Problem, TransformStage
+from ensemble_operator.planner.model.problem import Fold
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
 from ensemble_runtime.config import IN_FLIGHT, DeviceKind, Precision, Serving
@@ -114,7 +115,13 @@ def add_transform_stage(
         stage = _describe_record_workers(stage, spec, profile)
     is_in_place = stage.allows_in_place and all(device.kind is DeviceKind.CPU for device in problem.devices)
     objective = _convert_objective_to_rows(spec.objective, stage)
-    return replace(problem, transform=stage, objective=objective, folds=() if is_in_place else problem.folds)
+    folds = tuple(filter(_shares_layers, problem.folds)) if is_in_place else problem.folds
+    return replace(problem, transform=stage, objective=objective, folds=folds)
+
+
+def _shares_layers(fold: Fold) -> bool:
+    """Only such a fused group saves more than its cells cost beside the workers."""
+    return any(profile.shared_time for profile in fold.profiles.values())
 
 
 def allows_in_place(spec: EnsembleSpec) -> bool:

@@ -59,7 +59,7 @@ from ensemblectl.local.profiling import Profiler
 from ensemblectl.local.shared_weights import may_share_layers
 from ensemblectl.local.training.selection import warn_about_versions
 from ensemblectl.local.transform_profiling import load_transform_profile
-from ensemblectl.local.unprofiled_plans import build_nominal_profiles, has_only_one_plan
+from ensemblectl.local.unprofiled_plans import build_nominal_profiles, can_start_unprofiled
 from ensemblectl.manifest_file import read_manifest, read_profiles
 from ensemblectl.messages import note, progress
 
@@ -188,9 +188,10 @@ def prepare_planning(
     spec = apply_length_limits(spec, digests, physical)
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
     may_skip_profiles = quick and not shows_plan and data is None and not documents
-    if may_skip_profiles and has_only_one_plan(spec, devices) and not _has_transform_profile(spec):
+    if may_skip_profiles and can_start_unprofiled(spec, devices) and not _has_transform_profile(spec):
         nominal = build_nominal_profiles(spec, digests, devices)
-        return PlanningInput(ensemble, digests, devices, nominal, row_bytes, local_cores=count_local_cores())
+        may_share = any(has_sharing_candidates(spec, member) for member in spec.members)
+        return PlanningInput(ensemble, digests, devices, nominal, row_bytes, may_share, count_local_cores())
     sample = read_sample(ensemble, data) if data else None
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:

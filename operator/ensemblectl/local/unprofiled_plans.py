@@ -1,6 +1,7 @@
-"""Lets a saved `predict` start on CPUs without profiles, because no measurement could change its plan.
+"""Lets a saved `predict` start on CPUs without profiles.
 
-Each core gets one worker with every member. Profiling would load the program a second time, only to predict a rate.
+Each core gets one worker with every member. Profiling would load the program a second time, mostly to predict a rate.
+Only members that share layers would get another plan.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ _UNMEASURED = TransformFacts("its plan needs no profile", rows=None)
 """Without `rows`, the server reports no predicted rate."""
 
 
-def has_only_one_plan(spec: EnsembleSpec, devices: Sequence[Device]) -> bool:
-    """Return whether an ensemble will run in place on all of these devices, whatever its profiles are."""
+def can_start_unprofiled(spec: EnsembleSpec, devices: Sequence[Device]) -> bool:
+    """Return whether an ensemble is a `predict` that may run in place on all of these devices."""
     options = find_functions_options(spec)
     if options is None or not options.predict or not allows_in_place(spec):
         return False

@@ -43,16 +43,12 @@ class ForkWatch:
         self._python_threads = set(threading.enumerate())
         self._descriptors = set(_list_descriptors())
 
-    def find_obstacle(self, *, allows_native_threads: bool = False) -> str | None:
-        """Return why a forked child might hang or compute wrong results, or None.
-
-        Args:
-            allows_native_threads: Whether our own engines have been loaded, whose idle threads no child needs.
-        """
+    def find_obstacle(self) -> str | None:
+        """Return why a forked child might hang or compute wrong results, or None."""
         from threadpoolctl import threadpool_info  # lazy: the toolkit imports this package without the server
 
         has_python_threads = not self._python_threads.issuperset(threading.enumerate())
-        has_native_threads = not allows_native_threads and not list_native_threads() <= self._threads
+        has_native_threads = not list_native_threads() <= self._threads
         if has_python_threads or has_native_threads:
             return "loading has started a thread"
         if any(pool["user_api"] == "openmp" and pool["num_threads"] > 1 for pool in threadpool_info()):

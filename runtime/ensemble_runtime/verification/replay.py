@@ -27,7 +27,8 @@ class Replay:
         self._request = request
         self._stored_outputs: list[Tensors] = []
         self.stored_rows: list[Tensors] = []
-        for batch in request.batches if self.members is None else ():
+        batches = request.batches if self.members is None else ()
+        for batch in batches:
             for row in range(batch.rows):
                 self.stored_rows.append(take_row(batch.inputs, row))
                 self._stored_outputs.append(take_row(batch.outputs, row))

@@ -136,11 +136,17 @@ class TransformCheck:
 
 
 def check_transforms(
-    chain: Chain, config: RuntimeConfig, files: Mapping[str, FetchedModel], *, cpu_seconds: float | None = None
+    chain: Chain,
+    config: RuntimeConfig,
+    files: Mapping[str, FetchedModel],
+    *,
+    cpu_seconds: float | None = None,
+    runs_own_methods: bool = False,
 ) -> bool:
     """Check the loaded transforms of a version against its samples file, and return whether any record was checked.
 
-    With `cpu_seconds`, no further request starts once those after the first have taken that long.
+    With `cpu_seconds`, no further request starts once those after the first have taken that long. See `KnownOutputs`
+    for `runs_own_methods`.
 
     Raises:
         VerificationError: A step differs, and does not read the clock.
@@ -159,7 +165,7 @@ def check_transforms(
         logger.warning("the transforms are unverified: their files or settings have changed since the samples")
         return False
 
-    check = TransformCheck(chain, samples.provenance.clock, runs_own_methods=bool(config.in_place))
+    check = TransformCheck(chain, samples.provenance.clock, runs_own_methods=runs_own_methods)
     seconds = min(_RUN_SECONDS, config.serving.startup_timeout_ms / 1000 / 4)
     deadline = time.monotonic() + seconds
     cpu_deadline = math.inf

@@ -76,7 +76,7 @@ def test_eager_member_may_use_gpus_and_reports_the_first_reason(tmp_path, only_t
 
     (warning,) = [warning for warning in report.warnings if "not accelerated" in warning]
     assert warning.endswith(f": {locate_body(branch_on_value)} reads a tensor in Python")
-    assert "exporting 'm' to ONNX with torch.export" in capsys.readouterr().err
+    assert "exporting" not in capsys.readouterr().err  # its calls must not share a batch, so no export could serve it
     spec = read_manifest(report.manifest).ensemble.spec
     assert spec.gpu_frameworks == {"torch"}
     assert source_info(spec.members[0].model).image == "full"

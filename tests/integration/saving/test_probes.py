@@ -60,6 +60,20 @@ def test_labels_that_are_tokenized_get_the_tokenizers_limit(tmp_path):
     assert "maxLength: 300" in report.manifest.read_text()
 
 
+def test_truncated_texts_are_not_probed_at_lengths_that_exhaust_a_tokenizer(tmp_path):
+    lengths = []
+
+    def tokenize(record):
+        words = record["text"].split()
+        lengths.append(len(words))
+        return np.array([list(map(len, words[:512]))])
+
+    data = pd.DataFrame({"text": ["a text", "a longer text"]})
+    report = save(tmp_path, tokenize, data, model=lambda rows: rows.sum(axis=1))
+    assert "maxLength: 512" in report.manifest.read_text()
+    assert max(lengths) <= 4000
+
+
 def test_function_that_hangs_on_a_long_text_is_interrupted(tmp_path, monkeypatch):
     monkeypatch.setattr(prober, "_FIRST_LIMIT_SECONDS", 0.2)
 

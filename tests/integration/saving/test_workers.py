@@ -186,3 +186,27 @@ def test_first_start_profiles_only_a_plan_that_it_shows(tmp_path, monkeypatch):
     assert unprofiled.cells == profiled.cells
     assert unprofiled.transform_worker_count == profiled.transform_worker_count
     assert unprofiled.predicted_rows_per_second is None
+
+
+def test_engine_with_threads_computes_in_forked_workers(tmp_path):
+    import torch
+
+    torch.manual_seed(0)
+    network = torch.nn.Linear(2, 1).eval()
+
+    def to_row(record):
+        return np.array([[record["x"], 1.0]], np.float32)
+
+    def combine(outputs, _):
+        return float(outputs["m"][0, 0])
+
+    records = [{"x": x + 0.5} for x in range(24)]
+    settings = {"spec": {"members": [{"name": "m", "engines": {"pin": ["openvino"]}}]}}
+    options = {"data": records[:3], "verify": False, "manifest": settings}
+    report = ensemblectl.save(tmp_path / "saved", {"m": (network, to_row)}, combine, **options)
+
+    expected = [network(torch.from_numpy(to_row(record))).item() for record in records]
+    with serve(report.manifest) as (url, _):
+        wait_for_engines(url)
+        assert predict_concurrently(url, records) == allow_rounding(expected)
+        assert 'engine="openvino"' in requests.get(f"{url}/metrics", timeout=60).text

@@ -15,7 +15,7 @@ def test_thread_is_an_obstacle():
     thread = threading.Thread(target=done.wait)
     thread.start()
     try:
-        assert "thread" in watch.find_obstacle(allows_native_threads=True)
+        assert "thread" in watch.find_obstacle()
     finally:
         done.set()
         thread.join()
@@ -25,12 +25,12 @@ def test_socket_and_database_are_obstacles(tmp_path, monkeypatch):
     monkeypatch.setattr("threadpoolctl.threadpool_info", list)  # other tests have loaded OpenMP into this process
     watch = ForkWatch()
     with socket.socket():
-        assert "connection" in watch.find_obstacle(allows_native_threads=True)
+        assert "connection" in watch.find_obstacle()
     with closing(sqlite3.connect(tmp_path / "features.db")) as database:
         database.execute("create table features (x)")
-        assert "connection" in watch.find_obstacle(allows_native_threads=True)
+        assert "connection" in watch.find_obstacle()
     with (tmp_path / "features.db").open("rb"), (tmp_path / "log").open("a"):
-        assert watch.find_obstacle(allows_native_threads=True) is None
+        assert watch.find_obstacle() is None
 
 
 def test_reopened_file_has_a_position_of_its_own(tmp_path):

@@ -46,6 +46,8 @@ def _plan_in_place(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evalu
     has_only_cpus = all(device.kind is DeviceKind.CPU for device in best.devices)
     if not problem.transform.allows_in_place or not has_only_cpus:
         return None
+    if best.shared_time:  # only a cell computes the shared layers of several members once
+        return None
 
     members = problem.members if problem.transform.shares_calls else tuple(map(_keep_smallest_batch, problem.members))
     cpus = tuple(device for device in problem.devices if device.kind is DeviceKind.CPU)

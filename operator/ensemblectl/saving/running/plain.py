@@ -155,6 +155,8 @@ class PlainEnsemble:
         """The calling convention of each member that has run."""
         self.notes: list[str] = []
         """One warning for each fallback."""
+        self.value_reads: dict[str, str] = {}
+        """By name, the line at which a network may branch on all rows of its call."""
         self.prober = Prober()
         """Every call on a synthetic input goes through it."""
         self.has_free_outputs = not definition.has_rule and not definition.is_batched

@@ -83,7 +83,9 @@ def _may_branch_on_values(plain: PlainEnsemble, model: Model, layout: Value, row
             predict_tensors(plain, model, layout, row)
 
     plain.prober.attempt(predict)
-    return reads.has_read
+    if reads.line is not None:
+        plain.value_reads[model.name] = reads.line
+    return reads.line is not None
 
 
 def _select_similar_rows(first: Tensors, rows: Sequence[Tensors]) -> dict[str, Array]:

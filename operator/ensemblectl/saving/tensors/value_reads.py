@@ -22,19 +22,21 @@ class ValueReads(TorchFunctionMode):  # type: ignore[misc]
     Libraries do that only to choose between equivalent kernels.
     """
 
-    has_read = False
+    line: str | None = None
+    """The file and the number of the first such line."""
 
     def __torch_function__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(operator, "__name__", "") in _SCALAR_READS and _is_called_by_user():
-            self.has_read = True
+        if getattr(operator, "__name__", "") in _SCALAR_READS and self.line is None:
+            self.line = _find_users_line()
         return operator(*args, **(kwargs or {}))
 
 
-def _is_called_by_user() -> bool:
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+def _find_users_line() -> str | None:
+    """Return the line that has called torch, if it is in the user's code."""
+    for frame, number in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
         if module.partition(".")[0] not in _INTERMEDIARIES:
-            return is_user_module(sys.modules.get(module))
+            return f"{frame.f_code.co_filename}:{number}" if is_user_module(sys.modules.get(module)) else None
         if frame.f_code.co_name in _OUTER_FUNCTIONS:
-            return False
-    return False
+            return None
+    return None

@@ -46,6 +46,8 @@ class Task:
     examples: Sequence[Example]
     folder: Path
     prober: Prober
+    value_read: str | None = None
+    """See `PlainEnsemble.value_reads`."""
 
     def make_path(self, suffix: str) -> Path:
         """Return the path of the member's file."""

@@ -20,6 +20,7 @@ from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.prober import Prober, silence_output
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writers import tabular
@@ -48,14 +49,15 @@ _TORCH_SOURCE = """\
 
 
 def store_member(
-    signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, prober: Prober
+    signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, plain: PlainEnsemble
 ) -> StoredMember:
     """Write one member into a folder.
 
     Raises:
         SaveError: It cannot even be pickled.
     """
-    task = _make_task(signature, outputs, index, folder, prober)
+    task = _make_task(signature, outputs, index, folder, plain.prober)
+    task = replace(task, value_read=plain.value_reads.get(task.model.name))
     existing = set(folder.iterdir())
     causes: list[str] = []
     try:
@@ -92,6 +94,8 @@ def _is_torch_code(model: Model) -> bool:
 def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
     if task.model.preprocess is not None:
         raise UnsuitableError("its preprocessing function runs in the member")
+    if task.layout.is_serialized and task.value_read is not None:
+        raise UnsuitableError(f"{task.value_read} reads a tensor in Python")
     if task.layout.is_serialized:
         part = "arguments or its output do" if task.layout.arguments.is_serialized else "output does"
         raise UnsuitableError(f"it is called for one record at a time, because its {part} not fit rows of tensors")

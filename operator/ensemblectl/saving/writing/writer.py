@@ -51,7 +51,7 @@ class FolderWriter:
         names_by_warning: dict[str, list[str]] = {}
         for index, model in enumerate(models):
             progress.show(f"writing member {index + 1} of {len(models)}, '{model.name}'")
-            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS, plain.prober))
+            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS, plain))
             for warning in stored[-1].warnings:
                 names_by_warning.setdefault(warning, []).append(model.name)
         warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]

@@ -48,16 +48,14 @@ class ModelState:
         self._names = [name for _, name in reachable.variables]
         self._variables = self._read_variables()
 
-        reads_any_mode = _TRAINING in reachable.names
-        self._modes = [module for module in reachable.modules if reads_any_mode or _reads_mode(module.__class__)]
+        self._modes = _list_modules_with_mode(reachable)
         """The modules that must be in eval mode. The flag of any other has no effect."""
         self._values = self._read_values_with_markers(reachable.modules)
         self._ignored = [index for index, value in enumerate(self._values) if value is _IGNORED]
         self._values = gc.get_referents(*self._containers)
 
         with _bypass_torch_modes(reachable.tensors):
-            derived = {id(vars(module)[name]) for module in reachable.modules for name in _list_derived(module)}
-            self._tensors = [tensor for tensor in reachable.tensors if _is_plain(tensor) and id(tensor) not in derived]
+            self._tensors = _list_weights(reachable)
             self._versions = self._read_versions()
             self._storages = [tensor.untyped_storage() for tensor in self._tensors]
             """They keep the addresses of `_views` valid, and unique."""
@@ -123,6 +121,20 @@ class ModelState:
 
     def _read_versions(self) -> list[int]:
         return [*map(_get_version, self._tensors), *map(_get_address, self._tensors)]
+
+
+def _list_modules_with_mode(reachable: Reachable) -> list[Any]:
+    if _TRAINING in reachable.names:  # the user's code may read the flag of any module
+        return reachable.modules
+    return [module for module in reachable.modules if _reads_mode(module.__class__)]
+
+
+def _list_weights(reachable: Reachable) -> list[Any]:
+    derived = set()
+    for module in reachable.modules:
+        derived.update(id(vars(module)[name]) for name in _list_derived(module))
+    tensors = filter(_is_plain, reachable.tensors)
+    return [tensor for tensor in tensors if id(tensor) not in derived]
 
 
 @cache

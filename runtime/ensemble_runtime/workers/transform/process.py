@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 
 from ensemble_runtime.config.transforms.spec import keeps_outputs, runs_records
@@ -22,7 +23,13 @@ from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
 from ensemble_runtime.workers.transform.items import ItemRunner
-from ensemble_runtime.workers.transform.program import Program, add_members, load_transforms, prepare_process
+from ensemble_runtime.workers.transform.program import (
+    Program,
+    add_members,
+    can_share_members,
+    load_transforms,
+    prepare_process,
+)
 from ensemble_runtime.workers.transform.records import RecordRunner
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -30,6 +37,7 @@ logger = logging.getLogger(__name__)
 
 _GIL_SWITCH_SECONDS = 2e-4
 """A short step waits this long for the GIL each time it needs it, while another thread runs Python code."""
+_POLL_SECONDS = 0.01
 _PROVISIONAL_CHECK_SECONDS = 0.25
 """The CPU time of the stored check of a provisional start, after its first record."""
 
@@ -44,9 +52,8 @@ def run_transform_worker(arena: Arena, doorbells: Doorbells, worker: int) -> int
     if version is None:  # it was withdrawn while this process started
         return 0
     with _publishing_errors(arena, worker):
-        program = add_members(load_transforms(version, prepare_process(arena)), arena, doorbells)
-    gc.freeze()
-    return _serve_program(program, arena, doorbells, worker)
+        program = load_transforms(version, prepare_process(arena))
+    return _serve_with_own_members(program, arena, doorbells, worker)
 
 
 def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> Callable[[int], int] | None:
@@ -65,9 +72,10 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
     with _publishing_errors(arena, arena.transforms.list_set(worker_set)[0]):
         program = load_transforms(version, threads)
         obstacle = watch.find_obstacle()
-        if obstacle is None:
+        shares_members = can_share_members(program)
+        if obstacle is None and shares_members:
             program = add_members(program, arena, doorbells)
-            obstacle = watch.find_obstacle(allows_native_threads=True)
+            obstacle = watch.find_obstacle()
     if obstacle is not None:
         logger.warning("each transform worker loads the functions itself, which needs more memory: %s", obstacle)
         return None
@@ -76,9 +84,22 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
 
     def run_worker(worker: int) -> int:
         watch.reopen_files()
-        return _serve_program(program, arena, doorbells, worker)
+        serve = _serve_program if shares_members else _serve_with_own_members
+        return serve(program, arena, doorbells, worker)
 
     return run_worker
+
+
+def _serve_with_own_members(program: Program, arena: Arena, doorbells: Doorbells, worker: int) -> int:
+    """Load the members that run in place, and serve. The first worker of a set tunes them for the others."""
+    table = arena.transforms
+    first = table.list_set(table.find_set(worker))[0]
+    while program.version.config.in_place and worker != first and not table.was_ready[first]:
+        time.sleep(_POLL_SECONDS)
+    with _publishing_errors(arena, worker):
+        program = add_members(program, arena, doorbells)
+    gc.freeze()
+    return _serve_program(program, arena, doorbells, worker)
 
 
 @contextlib.contextmanager
@@ -116,10 +137,12 @@ def _check_program(program: Program, arena: Arena) -> None:
     """Run the stored check. In place, it also covers the members that run on their own methods."""
     version = program.version
     config = version.config
-    is_quick = program.is_provisional and bool(config.in_place)
-    seconds = _PROVISIONAL_CHECK_SECONDS if is_quick else None
-    is_verified = check_transforms(program.chain, config, version.models, cpu_seconds=seconds)
-    if not config.in_place or config.verification is None:
+    in_place = bool(config.in_place)
+    seconds = _PROVISIONAL_CHECK_SECONDS if program.is_provisional and in_place else None
+    is_verified = check_transforms(
+        program.chain, config, version.models, cpu_seconds=seconds, runs_own_methods=in_place
+    )
+    if not in_place or config.verification is None:
         return
     state = VerificationState.VERIFIED if is_verified else VerificationState.UNVERIFIED
     for member, cache in zip(config.members, arena.transforms.tuning_caches[version.worker_set], strict=True):

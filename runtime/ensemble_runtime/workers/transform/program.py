@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Member, ModelFormat
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.spec import runs_records
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota
@@ -88,6 +89,13 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
         return program
     instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
     return Program(version, program.chain, {name: instance.model(cells[name]) for name in names})
+
+
+def can_share_members(program: Program) -> bool:
+    """Return whether the members may be loaded before a fork. The engines of networks compute in their own threads."""
+    names = _select_members(program) if program.version.config.in_place else []
+    formats = {member.model.format for member in program.version.config.members if member.name in names}
+    return all(name == ModelFormat.PYTHON or format_info(name).is_tabular for name in formats)
 
 
 def _select_members(program: Program) -> list[str]:
