@@ -460,7 +460,9 @@ class PlacementDecision:
     """At zero replicas, the nodes on which it last served."""
     notices: tuple[Notice, ...] = ()
     pending: Mapping[int, Plan] = field(default_factory=dict)
-    """The replicas that neither serve nor fit a node. Each gets a Pending pod, for which no rollout waits."""
+    """The replicas that fit no node and replace no pod. Each gets a Pending pod, for which no rollout waits."""
+    is_surge_rejected: bool = False
+    """Whether the API server has recently rejected an additional pod."""
     skipped_gpus: Shortfall | None = None
     """The reason why an ensemble that runs on CPU cannot use some of the cluster's GPUs."""
     size_note: str | None = None

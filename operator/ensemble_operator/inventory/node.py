@@ -164,6 +164,7 @@ class NodeRecord:
 
 _KARPENTER_TYPE_LABELS = ("karpenter.k8s.aws/instance-gpu-name", "karpenter.azure.com/sku-gpu-name")
 _TYPE_LABELS = ("cloud.google.com/gke-accelerator", "k8s.amazonaws.com/accelerator", "nvidia.com/gpu.product")
+GPU_TYPE_LABELS = (*_TYPE_LABELS, *_KARPENTER_TYPE_LABELS)
 
 
 def _find_type_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:

@@ -10,6 +10,7 @@ from ensemble_operator.api.cpu_types import get_instruction_set_label
 from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
+from ensemble_operator.inventory.node import GPU_TYPE_LABELS
 from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.objects import Object, dump_without_defaults
@@ -68,6 +69,16 @@ def spread_replicas(spec: Object, sibling_labels: Mapping[str, str]) -> None:
         preferences.append({"weight": 100, "podAffinityTerm": term})
     affinity = spec.setdefault("affinity", {})
     affinity["podAntiAffinity"] = {"preferredDuringSchedulingIgnoredDuringExecution": preferences}
+
+
+def avoid_gpu_nodes(spec: Object) -> None:
+    """Make a CPU pod prefer nodes without GPUs, so that it keeps no expensive node from being removed."""
+    keys = (f"{GPU}.present", *GPU_TYPE_LABELS)
+    expressions = [{"key": key, "operator": "DoesNotExist"} for key in keys]
+    node_affinity = spec.setdefault("affinity", {}).setdefault("nodeAffinity", {})
+    preferences = node_affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", [])
+    # kube-scheduler normalizes the weights, so the lowest one counts fully unless the spec has preferences of its own.
+    preferences.append({"weight": 1, "preference": {"matchExpressions": expressions}})
 
 
 def build_tolerations(placement: Placement, *, on_gpu_nodes: bool) -> list[Object]:

@@ -50,6 +50,8 @@ PRE_STOP_SECONDS = 5
 _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 """The signal makes each response close its connection, so that clients do not reuse one that is about to close."""
 _SLACK_SECONDS = 5
+SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
+"""Without this annotation, Cluster Autoscaler evicts no pod whose controller is a custom resource."""
 _DISPOSABLE_VOLUMES = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 """The annotation that tells Cluster Autoscaler that the pod's emptyDir volumes hold nothing worth keeping."""
 

@@ -8,6 +8,7 @@ from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.node_selection import build_node_selection
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, hash_json
@@ -24,7 +25,7 @@ _NO_GPUS = {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"}
 
 
 def build_preflight_pod(owner: Owner, spec: EnsembleSpec, pod: Object, device: Device, settings: PodSettings) -> Object:
-    """Build the pod that exits with 0 if `pod` could start. It runs on the node of the latter's `device`."""
+    """Build the pod that exits with 0 if `pod` could start. It runs on the node of the latter's `device`, if any."""
     pod_spec = deepcopy(pod["spec"])
     for field in ("resourceClaims", "hostname", "subdomain"):
         pod_spec.pop(field, None)
@@ -34,7 +35,8 @@ def build_preflight_pod(owner: Owner, spec: EnsembleSpec, pod: Object, device: D
         _reduce_container(container, settings.rules)
     main["command"] = ["ensemble-runtime", "--version"]
     if device.kind is not DeviceKind.SIMULATED:
-        pod_spec |= build_node_selection(device.node, [device], spec.placement, settings.platforms)
+        if not is_unscheduled([device]):
+            pod_spec |= build_node_selection(device.node, [device], spec.placement, settings.platforms)
         if files := _list_mounted_files(spec):
             main["command"] = ["sh", "-c", f"{_CHECK_FILES}; ensemble-runtime --version", "sh", *files]
 

@@ -14,7 +14,7 @@ from ensemble_operator.inventory.usage import compute_pod_requests
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.download_sidecar import add_download_sidecars, select_download_secrets
 from ensemble_operator.manifests.exposure import mount_serving_secrets
-from ensemble_operator.manifests.node_selection import spread_replicas
+from ensemble_operator.manifests.node_selection import avoid_gpu_nodes, spread_replicas
 from ensemble_operator.manifests.objects import (
     Object,
     Owner,
@@ -28,6 +28,7 @@ from ensemble_operator.manifests.pod import (
     CONFIG_FILE,
     CONFIG_FOLDER,
     FILE_OPTIONS,
+    SAFE_TO_EVICT,
     Workload,
     add_serving_settings,
     add_shard_settings,
@@ -131,6 +132,9 @@ def build_replica_objects(
         add_update_volume(spec)
         if not has_own_node:
             spread_replicas(spec, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
+        if _can_move_freely(plan):
+            avoid_gpu_nodes(spec)
+            template.annotations.setdefault(SAFE_TO_EVICT, "true")
         download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release, is_head=part.head)
         add_download_sidecars(spec, download_secrets, settings)
         if part.head:
@@ -166,6 +170,11 @@ def build_replica_objects(
         metadata = owner.metadata(name, pod_labels, annotations)
         objects.append(template.to_pod(metadata))
     return objects
+
+
+def _can_move_freely(plan: Plan) -> bool:
+    """Return whether a replica is one CPU pod that names no node. It may still select the pool that it waits for."""
+    return is_unpinned([replace(device, awaits=()) for device in plan.devices])
 
 
 def _choose_node(part: PodPlan, plan: Plan) -> str | None:

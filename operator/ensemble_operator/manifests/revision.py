@@ -196,6 +196,7 @@ class RolloutState(Schema):
     approved: bool = Field(False, description="Whether it was promoted by hand.")
     is_revert: bool = Field(False, description="Whether its models have served before, and so need no analysis.")
     replicas: int = Field(0, description="With autoscaling, the most replicas that had devices during the rollout.")
+    waiting_since: float = Field(0.0, description="The Unix time at which the progress deadline began, if it runs.")
     verdict: Verdict | None = None
     estimates: dict[str, str] = Field({}, description="Maps unprofiled digests to those whose profiles stand in.")
 

@@ -249,6 +249,10 @@ class ManagedPod:
     quota_usage: Mapping[str, int] = field(default_factory=dict)
     """See `compute_quota_usage`."""
 
+    def compute_age(self, now: datetime) -> float:
+        """Return the seconds since it was created."""
+        return (now - datetime.fromisoformat(self.created)).total_seconds()
+
     @property
     def reason(self) -> str:
         """The Kubernetes reason in `problem`, or an empty string."""

@@ -104,7 +104,6 @@ class EnsembleSyncer:
         progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
         state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
-        state.budget = changes.budget
         self._record_stuck_pods(snapshot, changes)
         self._record_node_faults(snapshot, changes)
 
@@ -117,7 +116,7 @@ class EnsembleSyncer:
         for notice in snapshot.decision.placement.notices:
             await self.reporter.emit(record, Event("Normal", notice.reason, notice.message))
 
-        if changes.preflight.skipped is not None:
+        if changes.preflight.skipped is not None and result.problem is None:
             message = f"the last replica stops without a preflight pod: {changes.preflight.skipped}"
             await self.reporter.emit(record, Event("Warning", "PreflightSkipped", message))
         status = StatusInput(

@@ -12,7 +12,6 @@ from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.metrics import FleetUsage
 from ensemble_operator.controller.reconcile.usage import compute_usage
-from ensemble_operator.controller.rollout.budget import Budget
 from ensemble_operator.controller.rollout.diff import ObservedObjects
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.scheduler.node_faults import NodeFaults
@@ -61,7 +60,6 @@ class EnsembleProgress:
     """The pods that an in-place update waits for, each with the progress deadline."""
     rejected_pods: Mapping[str, str] = field(default_factory=dict)
     """See `ObservedObjects.rejected_pods`."""
-    budget: Budget | None = None
     stats: RuntimeStats = field(default_factory=RuntimeStats)
     peak_rate: float | None = None
     """See `ClusterState.peak_rates`."""

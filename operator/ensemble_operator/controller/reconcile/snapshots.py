@@ -58,7 +58,6 @@ def take_snapshots(
             rejected_pods=progress.rejected_pods,
             decisions=progress.stats.decisions,
             preflight_pods=pods[record.namespace, uid, labels.PREFLIGHT],
-            budget=progress.budget,
         )
         scaling = memory.scaling.get(uid, _NO_SCALING)
         snapshots.append(EnsembleSnapshot(record, decision, existing, progress.stats, contested, scaling))

@@ -1,4 +1,4 @@
-"""The one deadline of a revision that has not served. Neither a retry nor another node restarts it. No I/O."""
+"""The one deadline of a revision that has not served. No retry, other node or new operator restarts it. No I/O."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
-from ensemble_operator.controller.rollout.progress import Progress, describe_late_pod
-
-OUTAGE_SECONDS = 60.0
-"""The time for which the API server or kube-scheduler may reject a new revision's pods while no replica serves."""
+from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord
+from ensemble_operator.controller.rollout.history import get_start_time
+from ensemble_operator.controller.rollout.progress import Progress, describe_late_pod, is_deadline_paused
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,30 +34,18 @@ class Attempt:
             obstacle=errors[min(rejected)] if rejected else preflight,
         )
 
-    @property
-    def is_rejected(self) -> bool:
-        """Whether a pod cannot be created or scheduled."""
-        return self.obstacle is not None or any(pod.reason == "Unschedulable" for pod in self.unready.values())
 
-
-@dataclass(frozen=True, slots=True)
-class Budget:
-    """The time since which a new revision has tried to start a pod. Only a pod that becomes ready resets it."""
-
-    rollout: tuple[str, str]
-    """The spec revision, and when its rollout began."""
-    since: datetime
-
-
-def renew_budget(before: Budget | None, rollout: tuple[str, str], attempt: Attempt, now: datetime) -> Budget | None:
-    """Return the budget of a rollout, or None while it is not being spent."""
-    if any(awaited_pool(pod) is not None or is_gated(pod) for pod in attempt.unready.values()):
-        return None
-    if before is not None and before.rollout == rollout:
-        ready_times = (datetime.fromisoformat(pod.ready_since) for pod in attempt.ready if pod.ready_since)
-        if all(time <= before.since for time in ready_times):
-            return before
-    return Budget(rollout, now) if attempt.unready or attempt.obstacle else None
+def find_waiting_since(stored: SpecRevisionRecord, attempt: Attempt, now: datetime) -> float:
+    """Return the value of `RolloutState.waiting_since`. Only a pod that becomes ready restarts the deadline."""
+    if any(map(is_deadline_paused, attempt.unready.values())):
+        return 0.0
+    times = [get_start_time(stored), *(pod.ready_since for pod in attempt.ready if pod.ready_since)]
+    last_progress = max(datetime.fromisoformat(time).timestamp() for time in times)
+    if stored.state.waiting_since >= last_progress:
+        return stored.state.waiting_since
+    is_waiting = bool(attempt.unready or attempt.obstacle)
+    # The clocks of the API server and of the kubelets may be ahead of the operator's.
+    return max(now.timestamp(), last_progress) if is_waiting else 0.0
 
 
 def check_budget(progress: Progress, attempt: Attempt, seconds: float, timeout: float) -> Progress:

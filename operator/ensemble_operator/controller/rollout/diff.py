@@ -30,12 +30,10 @@ from ensemble_operator.controller.kube.resources import (
 )
 from ensemble_operator.controller.rollout.availability import keep_serving_replica, list_last_serving_pods
 from ensemble_operator.controller.rollout.budget import (
-    OUTAGE_SECONDS,
     Attempt,
-    Budget,
     check_budget,
     find_failure_in_outage,
-    renew_budget,
+    find_waiting_since,
 )
 from ensemble_operator.controller.rollout.history import (
     HistoryUpdate,
@@ -61,6 +59,7 @@ from ensemble_operator.controller.rollout.strategy import (
     RunningPod,
     next_rollout_step,
 )
+from ensemble_operator.controller.rollout.surge import resolve_surges
 from ensemble_operator.controller.rollout.traffic import (
     TrafficChanges,
     choose_exclusive_revision,
@@ -71,7 +70,7 @@ from ensemble_operator.controller.rollout.traffic import (
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
 from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_config_map_name, make_pod_name
-from ensemble_operator.manifests.pod import add_shared_decisions
+from ensemble_operator.manifests.pod import SAFE_TO_EVICT, add_shared_decisions
 from ensemble_operator.manifests.preflight import build_preflight_pod
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
@@ -92,7 +91,6 @@ ChildKey = tuple[Resource, str]
 """Resource and name."""
 _Render = Callable[[DesiredPodSet], list[Object]]
 _MAX_COLLISIONS = 16
-SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,8 +111,6 @@ class ObservedObjects:
     decisions: Mapping[str, str] = field(default_factory=dict)
     """The results of autotuning that the pods have reported."""
     preflight_pods: Mapping[str, ManagedPod] = field(default_factory=dict)
-    budget: Budget | None = None
-    """`Changes.budget` of the last reconciliation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,9 +127,10 @@ class Changes:
     steps: RolloutStep = field(default_factory=RolloutStep)
     progress: Progress = field(default_factory=Progress)
     preflight: Preflight = field(default_factory=Preflight)
-    budget: Budget | None = None
     pending_pods: frozenset[str] = frozenset()
     """The names of the pods for `PlacementDecision.pending`."""
+    surging_pods: frozenset[str] = frozenset()
+    """The names in `Surges.waiting`."""
     proven: bool = False
     """Whether this spec revision has served before, so that a missed deadline is blamed on the placement."""
     problem: str | None = None
@@ -189,8 +186,7 @@ def compute_changes(
         history = runtimes.add_adoption(owner, history)
     if decision.has_modest_default:
         history = mark_modest_default(history)
-    live_checks = (name for name, pod in existing.preflight_pods.items() if not pod.deleting)
-    finished_checks = [(PODS, name) for name in live_checks if name not in changes.preflight.pods]
+    finished_checks = _list_finished_checks(changes, existing)
     return replace(
         changes,
         apply=(*history.write, *changes.apply),
@@ -200,6 +196,14 @@ def compute_changes(
         runtimes=runtimes,
         history=history,
     )
+
+
+def _list_finished_checks(changes: Changes, existing: ObservedObjects) -> list[ChildKey]:
+    """Return the preflight pods to delete. They outlast the retry of a surge, which a quota may reject again."""
+    if changes.steps.create:
+        return []
+    live = (name for name, pod in existing.preflight_pods.items() if not pod.deleting)
+    return [(PODS, name) for name in live if name not in changes.preflight.pods]
 
 
 def _earliest(*seconds: float | None) -> float | None:
@@ -230,6 +234,8 @@ def _compute_object_changes(
     pending = desired_pod_sets(ensemble, decision, existing.pods, stuck, decision.placement.pending)
     pending_pods = _list_pod_names(pending)
     running = _add_gpu_conflicts(_exclude_live_pods(running, pending_pods), plans, existing)
+    surges = resolve_surges(wanted, running, existing.pods, ensemble.spec, decision.placement, now)
+    wanted = surges.pod_sets
     present = _find_stored_revision(ensemble.spec, decision, existing)
     proven = present is not None and present.served
     limits = _resolve_limits(ensemble, existing, present)
@@ -247,16 +253,15 @@ def _compute_object_changes(
     new_pods = {*step.create, *pending_pods.difference(existing.pods)}
     try:
         replica_objects = _build_missing_objects(ensemble, decision, (*wanted, *pending), new_pods, existing, render)
-        preflight = _run_preflight(owner, ensemble.spec, decision, wanted, last_pods, existing, settings, render)
+        preflight = _run_preflight(owner, ensemble.spec, decision, wanted, last_pods, existing, settings, render, now)
     except EnsembleError as error:
         # Waiting cannot help, and no lost pod is replaced until the change is rolled back.
         history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, Progress(late=str(error)))
         return replace(_keep_serving(owner, ensemble, existing, running), problem=str(error), history=history)
     if preflight.waits_for is not None:
         removals = tuple(removal for removal in removals if removal.pod not in last_pods)
-    budget = None
     if present is not None and not proven:
-        progress, budget = _check_new_revision(
+        progress = _check_new_revision(
             progress, ensemble.spec, decision, existing, present, wanted, step, preflight, now
         )
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
@@ -282,8 +287,8 @@ def _compute_object_changes(
         traffic=route_traffic(existing.pods, exclusive),
         remove=removals,
         preflight=preflight,
-        budget=budget,
         pending_pods=pending_pods,
+        surging_pods=frozenset(surges.waiting),
         delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=is_suspended)),
         history=history,
         steps=step,
@@ -292,7 +297,7 @@ def _compute_object_changes(
         serving=serving,
         stuck=stuck,
         evacuating=bool(evacuated),
-        due=_earliest(progress.due, patience, preflight.due, *terminating.values()),
+        due=_earliest(progress.due, patience, preflight.due, *terminating.values(), *surges.waiting.values()),
     )
 
 
@@ -331,6 +336,7 @@ def _run_preflight(
     existing: ObservedObjects,
     settings: PodSettings,
     render: _Render,
+    now: datetime,
 ) -> Preflight:
     """Return the state of the check for the replacement of `last_pods`, which are about to stop."""
     if not last_pods:
@@ -344,8 +350,9 @@ def _run_preflight(
     checks = []
     for pod, part in zip(pods, split_plan_by_pod(decision.placement.plans[pod_set.replica]), strict=True):
         checks.append(build_preflight_pod(owner, spec, pod, part.devices[0], settings))
+    timeout = spec.rollout.progress_timeout_seconds
     return replace(
-        check_preflight_pods(checks, existing.preflight_pods, existing.rejected_pods),
+        check_preflight_pods(checks, existing.preflight_pods, existing.rejected_pods, timeout, now),
         dependencies=tuple(body for body in objects if body["kind"] == CONFIG_MAPS.kind),
         dry_run=tuple(pod for pod in pods if pod["metadata"]["name"] not in existing.pods),
     )
@@ -361,26 +368,22 @@ def _check_new_revision(
     step: RolloutStep,
     preflight: Preflight,
     now: datetime,
-) -> tuple[Progress, Budget | None]:
-    """Return the progress and the budget of a revision that has not served. It is rolled back if it is late."""
+) -> Progress:
+    """Return the progress of a revision that has not served. It is rolled back if it is late."""
     attempt = Attempt.observe(_list_pod_names(wanted), existing.pods, existing.rejected_pods, preflight.waits_for)
     can_roll_back = find_last_good(existing.spec_revisions) is not None
-    timeout: float = spec.rollout.progress_timeout_seconds
-    if can_roll_back and not any(pod.is_head and pod.is_available for pod in existing.pods.values()):
-        if failure := find_failure_in_outage(attempt, decision):
-            return Progress(late=failure), None
-        if attempt.is_rejected:
-            timeout = min(timeout, OUTAGE_SECONDS)
+    is_down = not any(pod.is_head and pod.is_available for pod in existing.pods.values())
+    if can_roll_back and is_down and (failure := find_failure_in_outage(attempt, decision)):
+        return Progress(late=failure)
 
-    budget = None
-    if wanted and (attempt.unready or step.blocked is None):
-        budget = renew_budget(existing.budget, (stored.spec_revision, get_start_time(stored)), attempt, now)
-    if budget is not None:
-        progress = check_budget(progress, attempt, (now - budget.since).total_seconds(), timeout)
+    is_trying = bool(wanted) and (bool(attempt.unready) or step.blocked is None)
+    since = find_waiting_since(stored, attempt, now) if is_trying else 0.0
+    if since:
+        progress = check_budget(progress, attempt, now.timestamp() - since, spec.rollout.progress_timeout_seconds)
     if can_roll_back:
         min_replicas = spec.replicas if spec.autoscaling is None else spec.autoscaling.min_replicas
         progress = judge_new_revision(progress, existing.pods, decision, min_replicas)
-    return progress, budget
+    return replace(progress, waiting_since=since)
 
 
 def _render_pod_set(
@@ -588,8 +591,8 @@ def _find_evacuated_pods(
         serving = {pod.name for pod in available if pod.replica == pod_set.replica}
         if serving.issubset(pod_set.pods):
             continue  # no replacement is planned
-        started = [existing.pods[name].created for name in pod_set.pods if name in existing.pods]
-        age = max(((now - datetime.fromisoformat(created)).total_seconds() for created in started), default=0.0)
+        started = [existing.pods[name] for name in pod_set.pods if name in existing.pods]
+        age = max((pod.compute_age(now) for pod in started), default=0.0)
         is_starting = bool(started) or pod_set.pods[0] in step.create
         if is_starting and age < timeout:
             evacuated |= serving
@@ -707,8 +710,8 @@ def _build_budget(
 ) -> list[Object]:
     """Return the PodDisruptionBudget, if there is one. It blocks all evictions only while a replacement can come.
 
-    `kubectl drain` evicts right after it cordons, so a single replica is protected in advance. Cluster Autoscaler does
-    not remove a node with such a pod, so pods that are marked for it are protected only once it taints the node.
+    `kubectl drain` evicts right after it cordons, so a single replica is protected in advance. One that the user has
+    marked as safe to evict is protected only once its node is cordoned or tainted.
     """
     names = {name for pod_set in wanted for name in pod_set.pods}
     held = len(names | evacuated) if evacuated else 0

@@ -92,7 +92,8 @@ def update_history(
     rollback = decision.rollout.rollback
     upgraded: tuple[Object, ...] = () if rollback is None else _upgrade_failure(owner, history, rollback)
     if decision.outcome is not Outcome.SERVE or not decision.placement.plans:
-        return HistoryUpdate((*upgraded, *_store_warm_nodes(owner, history, decision.placement.warm_nodes)))
+        warm = _store_warm_nodes(owner, history, decision.placement.warm_nodes)
+        return HistoryUpdate((*upgraded, *warm, *_stop_deadlines(owner, history)))
 
     spec_revision = hash_spec_revision(spec, decision.rollout.digests)
     current = next((stored for stored in history if stored.spec_revision == spec_revision), None)
@@ -111,6 +112,15 @@ def _store_warm_nodes(owner: Owner, history: Sequence[SpecRevisionRecord], nodes
     if good is None or not nodes or good.warm_nodes == nodes:
         return ()
     return (rebuild_record(owner, replace(good, warm_nodes=nodes)),)
+
+
+def _stop_deadlines(owner: Owner, history: Sequence[SpecRevisionRecord]) -> list[Object]:
+    """Return the records whose deadline runs, without it. A revision spends no time while it may start no pod."""
+    records = []
+    for stored in history:
+        if stored.state.waiting_since:
+            records.append(rebuild_record(owner, replace(stored, state=stored.state.update(waiting_since=0.0))))
+    return records
 
 
 def _end_wake(
@@ -142,10 +152,12 @@ def _write_record(
     """Return the ControllerRevision of the effective spec, unless `current` is up to date."""
     rollout = decision.rollout
     served = progress.complete or (current is not None and current.served)
-    state = rollout.state
+    state = rollout.state.update(waiting_since=0.0)
     failure = None
     if not served:
         failure = _find_failure(spec, decision, history, current, progress)
+        if failure is None:
+            state = state.update(waiting_since=progress.waiting_since)
         if spec.autoscaling is not None:
             # An edit during a stalled rollout inherits the number, or each edit would take down another replica.
             earlier = (stored.state.replicas for stored in history if not stored.served)

@@ -2,6 +2,8 @@
 
 There are three steps. The quota must admit the new pods once the old ones are gone. A preflight pod must pull the
 image, mount the Secrets and fetch the files. And the API server must accept the new pods in a dry run.
+
+Only evidence that the new pods would fail stops the rollout. A preflight pod that cannot run is skipped.
 """
 
 from __future__ import annotations
@@ -9,9 +11,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 
-from ensemble_operator.api.remedies import is_quota_error
-from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.kube.records import ManagedPod, is_gated
 from ensemble_operator.inventory.usage import CONTAINER, compute_quota_usage
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
@@ -36,12 +38,12 @@ class Preflight:
     has_error: bool = False
     """Whether `waits_for` is an error, which then begins with its reason."""
     skipped: str | None = None
-    """The quota error because of which no preflight pod can run."""
+    """The reason why a preflight pod cannot run."""
 
     @property
     def due(self) -> float | None:
-        """The seconds until the next check. A changed quota alone does not make an ensemble reconcile."""
-        return _POLL_SECONDS if self.has_error else None
+        """The seconds until the next check. Neither a changed quota nor a pod's age makes an ensemble reconcile."""
+        return None if self.waits_for is None else _POLL_SECONDS
 
 
 def check_quota(new_pods: Iterable[Object], old_pods: Iterable[ManagedPod], rules: ResourceLimits) -> Preflight | None:
@@ -70,9 +72,18 @@ def _format_amount(quota_name: str, amount: int) -> str:
 
 
 def check_preflight_pods(
-    desired: Sequence[Object], observed: Mapping[str, ManagedPod], rejected: Mapping[str, str]
+    desired: Sequence[Object],
+    observed: Mapping[str, ManagedPod],
+    rejected: Mapping[str, str],
+    timeout: float,
+    now: datetime,
 ) -> Preflight:
-    """Return the preflight pods to create, and the one that the rollout waits for."""
+    """Return the preflight pods to create, and the one that the rollout waits for.
+
+    Args:
+        rejected: By name, the errors of the pods that the API server did not create.
+        timeout: The progress deadline in seconds. A pod without a result gets half of it.
+    """
     names = []
     create = []
     errors = []
@@ -80,19 +91,39 @@ def check_preflight_pods(
     skipped = None
     for body in desired:
         name = body["metadata"]["name"]
+        names.append(name)
         pod = observed.get(name)
-        if pod is None or pod.phase != "Failed":  # an evicted pod is deleted, and then recreated
-            names.append(name)
-        if name in rejected and is_quota_error(rejected[name]):
-            skipped = rejected[name]
-        elif pod is None or not _has_passed(pod):
+        if pod is not None and _has_passed(pod):
+            continue
+        if pod is not None and _has_evidence(pod):
+            errors.append(f"{pod.problem} (in preflight pod {name})")
+        elif obstacle := rejected.get(name) or _find_obstacle(pod, timeout / 2, now):
+            skipped = obstacle
+        else:
             running.append(f"preflight pod {name} is checking the image, the Secrets and the files")
             if pod is None:
                 create.append(body)
-            elif pod.problem is not None:
-                errors.append(f"{pod.problem} (in preflight pod {name})")
     waits_for = next(iter(errors + running), None)
     return Preflight(tuple(names), tuple(create), waits_for=waits_for, has_error=bool(errors), skipped=skipped)
+
+
+def _has_evidence(pod: ManagedPod) -> bool:
+    """Return whether a preflight pod has an error that the serving pod would have too."""
+    if pod.problem is None:
+        return False
+    if not pod.node:
+        return "persistentvolumeclaim" in pod.problem.lower()
+    # The node has rejected or evicted a failed pod, and the serving pod has another memory limit.
+    return pod.phase != "Failed" and pod.reason != "OOMKilled"
+
+
+def _find_obstacle(pod: ManagedPod | None, limit: float, now: datetime) -> str | None:
+    """Return why a preflight pod without evidence will have no result within `limit` seconds, or None if it may."""
+    if pod is None:
+        return None
+    if pod.problem is not None and not is_gated(pod):  # a queue gates every new pod for a moment
+        return pod.problem
+    return f"it had no result within {limit:g} s" if pod.compute_age(now) >= limit else None
 
 
 def _has_passed(pod: ManagedPod) -> bool:

@@ -37,6 +37,7 @@ from ensemble_operator.controller.decision import (
 )
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
+from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.rollout.versions import Selection, SpecHashes, VersionSelector
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
@@ -60,6 +61,7 @@ from ensemble_operator.controller.scheduler.demand import (
     describe_default_size,
     find_held_devices,
     find_movable_replicas,
+    find_replicas_with_predecessor,
     find_runtime_release,
     find_scheduled_replicas,
     find_stage_ratios,
@@ -657,6 +659,7 @@ class _SchedulingCycle:
             prefer_ready=rollout.rollback is not None or no_surge or is_fallback,
             replicas=() if context.is_profiling else replica_indices,  # running pods are not replaced while profiling
         )
+        history = self._cluster.spec_revisions.get(record.uid, ())
         faults = self._cluster.node_faults.get(record.uid, {})
         avoid = self._find_avoided_nodes(record.uid)
         broken_nodes = find_broken_nodes(faults, self._inventory.nodes)
@@ -681,15 +684,15 @@ class _SchedulingCycle:
             scheduled=find_scheduled_replicas(pods, pod_revision),
             up_to_date=holding.up_to_date,
             updated_pod_revision=pod_revision if rollout.state.is_promoted_in_place else None,
-            accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
+            accelerated=memory.update_gpu_members(recovered, history),
             avoid=avoid,
             stuck=find_stuck_replicas(held, pods, avoid, faults),
             broken_nodes=broken_nodes,
             broken=find_stuck_replicas(held, pods, broken_nodes, faults),
-            warm_nodes=memory.update_warm_nodes(pods, self._cluster.spec_revisions.get(record.uid, ())),
+            warm_nodes=memory.update_warm_nodes(pods, history),
             slow=find_slow_replicas(held, pods, faults),
             injected=self._pods.injected[record.namespace],
-            runtime_release=find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), pod_revision),
+            runtime_release=find_runtime_release(history, pod_revision),
             reached=reached,
             ratios_drifted=ratios_drifted,
             no_surge=no_surge,
@@ -697,6 +700,8 @@ class _SchedulingCycle:
             peak_rate=self._cluster.state.peak_rates.get(record.uid),
             vacated=memory.vacated - self._pods.stuck_slots,
             ready_pods=list_ready_pods(pods, pod_revision),
+            with_predecessor=find_replicas_with_predecessor(pods, pod_revision),
+            is_update=not selection.has_served and find_last_good(history) is not None,
             default_cpu_devices=self._get_default_cpu_devices(record.uid, spec),
             can_be_unpinned=can_be_unpinned(spec, context.constraints, self._cluster),
         )
@@ -780,6 +785,7 @@ class _SchedulingCycle:
             draft.placement,
             plans=plans,
             pending=pending,
+            is_surge_rejected=demand.no_surge,
             skipped_gpus=self._explain_skipped_gpus(demand.constraints) if is_on_cpu else None,
             size_note=describe_default_size(demand) if is_on_cpu else None,
             gpu_members=memory.update_gpu_members({}) if demand.spec.devices.kinds is None else {},

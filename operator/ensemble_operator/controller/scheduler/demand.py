@@ -16,8 +16,8 @@ from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_R
 from ensemble_operator.controller.decision import ObjectKey, StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
-from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
+from ensemble_operator.controller.rollout.surge import allows_gap
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.relocation import resolve_planned_nodes
 from ensemble_operator.controller.scheduler.request import (
@@ -38,10 +38,12 @@ from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraint
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node, parse_quantity
+from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests.download_sidecar import compute_download_requests, select_download_secrets
 from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
+from ensemble_operator.manifests.pod import SAFE_TO_EVICT
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
@@ -63,6 +65,12 @@ def find_scheduled_replicas(pods: Iterable[AdoptedPod], pod_revision: PodRevisio
             if not pod.bound:
                 unscheduled.add(pod.replica)
     return frozenset(replicas) - unscheduled
+
+
+def find_replicas_with_predecessor(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> frozenset[int]:
+    """Return the replicas whose next pod would be a successor: they have a ready pod, or one of another revision."""
+    scheduled = (pod for pod in pods if pod.serving and pod.bound)
+    return frozenset(pod.replica for pod in scheduled if pod.ready or pod.pod_revision != pod_revision)
 
 
 def list_ready_pods(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> tuple[ReadyPod, ...]:
@@ -133,6 +141,10 @@ class Demand:
     no_surge: bool = False
     """Whether surging is disabled, because the API server has rejected an additional pod."""
     ready_pods: tuple[ReadyPod, ...] = ()
+    with_predecessor: frozenset[int] = frozenset()
+    """See `find_replicas_with_predecessor`."""
+    is_update: bool = False
+    """Whether the spec has not served yet, and an earlier one has."""
     observed_rate: float | None = None
     """See `ReplicaDemand.observed_rate`."""
     peak_rate: float | None = None
@@ -320,6 +332,7 @@ def build_request(
     moves = MovePolicy(
         surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
         max_surge=demand.max_surge,
+        allows_gap=demand.is_update and allows_gap(spec),
         replans=can_replan(spec) and demand.max_surge > 0,
         ratios_drifted=demand.ratios_drifted,
         movable=movable.for_consolidation,
@@ -440,7 +453,7 @@ def find_held_devices(
         replicas: The replicas that fall back to their pods' devices if `granted` lacks them.
     """
     pods = tuple(pods)
-    held = resolve_planned_nodes(granted, pods) if granted is not None else {}
+    held = resolve_planned_nodes(granted, pods, pod_revision) if granted is not None else {}
     outdated, up_to_date = set[int](), set(held)
     sets: dict[int, dict[tuple[str, str], list[AdoptedPod]]] = defaultdict(lambda: defaultdict(list))
     for pod in _exclude_obsolete_pending(pods, (pod_revision, spec_revision)):
@@ -458,11 +471,15 @@ def find_held_devices(
 
 
 def _exclude_obsolete_pending(
-    pods: Iterable[AdoptedPod], revisions: tuple[PodRevision, SpecRevision]
+    pods: Sequence[AdoptedPod], revisions: tuple[PodRevision, SpecRevision]
 ) -> Iterator[AdoptedPod]:
-    """Skip the unscheduled, unpinned pods of other revisions. They hold nothing that a successor could use."""
+    """Skip the unscheduled, unpinned pods that hold nothing: those of other revisions, or on a predecessor's cores."""
+    scheduled = (pod for pod in pods if pod.serving and pod.bound)
+    taken = {get_pod_group(device) for pod in scheduled for device in pod.devices}
     for pod in pods:
-        if (pod.pod_revision, pod.spec_revision) == revisions or not is_unscheduled(pod.devices):
+        is_current = (pod.pod_revision, pod.spec_revision) == revisions
+        is_pending = not pod.bound and is_unscheduled(pod.devices)
+        if not is_pending or (is_current and get_pod_group(pod.devices[0]) not in taken):
             yield pod
 
 

@@ -14,6 +14,7 @@ from ensemble_operator.controller.decision import (
     Outcome,
     Shortfall,
 )
+from ensemble_operator.controller.rollout.surge import allows_gap
 from ensemble_operator.controller.rollout.versions import Selection
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.demand import Demand
@@ -106,19 +107,21 @@ def explain_frozen(grant: Grant) -> Shortfall:
 
 
 def split_pending_plans(demand: Demand, grant: Grant) -> tuple[dict[int, Plan], dict[int, Plan]]:
-    """Return `PlacementDecision.plans` and `pending`. The Pending successor of a ready pod is part of the rollout."""
-    serving = {pod.replica for pod in demand.ready_pods}
+    """Return `PlacementDecision.plans` and `pending`. A Pending pod that replaces another is part of the rollout."""
+    has_stopped_old_pods = demand.is_update and allows_gap(demand.spec) and not grant.plans
     plans = dict(grant.plans)
     pending: dict[int, Plan] = {}
     for index, plan in grant.pending.items():
-        (plans if index in serving else pending)[index] = plan
+        (plans if has_stopped_old_pods or index in demand.with_predecessor else pending)[index] = plan
     return plans, pending
 
 
 def count_replicas(draft: Draft, allocation: Allocation) -> int:
-    """Return the number of replicas that have a plan, or that a fallback leaves running."""
+    """Return the number of replicas that have a plan, that a fallback leaves running, or that may wait for a node."""
+    stranded = len(draft.decision.shortage.stranded)
     if draft.request is None:
-        plans = draft.decision.placement.plans
-    else:
-        plans, _ = split_pending_plans(draft.request.demand, allocation.grants[draft.request.device_request.key])
-    return len(plans) + len(draft.decision.shortage.stranded)
+        return len(draft.decision.placement.plans) + stranded
+    demand, request = draft.request
+    plans, pending = split_pending_plans(demand, allocation.grants[request.key])
+    waiting = len(pending) if request.moves.allows_gap else 0
+    return len(plans) + waiting + stranded

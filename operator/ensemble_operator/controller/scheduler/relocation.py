@@ -10,15 +10,21 @@ from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlace
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.inventory.unpinned import is_unpinned
+from ensemble_operator.manifests.revision import PodRevision
 from ensemble_operator.planner import Plan
 
 Relocate = Callable[[Device], Device]
 
 
-def resolve_planned_nodes(replicas: Mapping[int, Replica], pods: Iterable[AdoptedPod]) -> dict[int, Replica]:
-    """Return the granted replicas on the nodes of their pods, where the operator did not choose those."""
+def resolve_planned_nodes(
+    replicas: Mapping[int, Replica], pods: Iterable[AdoptedPod], pod_revision: PodRevision
+) -> dict[int, Replica]:
+    """Return the granted replicas on the nodes of their pods, where the operator did not choose those.
+
+    A successor may have the device names of its predecessor. The booking follows it once it is scheduled.
+    """
     nodes = {}
-    for pod in pods:
+    for pod in sorted(pods, key=lambda pod: (pod.bound, pod.serving, pod.pod_revision == pod_revision, pod.created)):
         if pod.bound or is_unpinned(pod.devices):
             nodes.update({get_pod_group(device): device.node for device in pod.devices})
     return {index: _resolve_replica(replica, nodes) for index, replica in replicas.items()}

@@ -230,7 +230,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "bottleneck": _bottleneck(plans, ensemble),
         "devices": len(devices),
         "nodes": len({node for node, _ in devices}),
-        "members": f"{_count_ready_members(view.existing.pods)}/{len(ensemble.spec.members)}" if ensemble else None,
+        "members": _describe_ready_members(ensemble, view.existing.pods) if ensemble else None,
         "matrix": _matrix(view),
         "endpoints": [
             make_endpoint_url(Owner.of(ensemble, view.record.uid), view.changes.serving or ensemble.spec.serving)
@@ -570,6 +570,8 @@ def _pod_progress_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", "AwaitingNodes", awaited)
     if queued := describe_gated_pods(pods):
         return Condition(kind, "True", GATED, queued)
+    if unscheduled := [name for name in wanted & pods.keys() if _awaits_node(view, name)]:
+        return Condition(kind, "True", "AwaitingNodes", f"{len(unscheduled)} of {len(wanted)} pods wait for a node")
     count = f"{len(ready)} of {len(wanted)} pods"
     if decision.rollout.rollback is not None:
         return Condition(kind, "True", "RollingBack", f"{count} of the previous revision are ready")
@@ -594,9 +596,17 @@ def _ready_condition(ready: int, wanted: int) -> Condition:
     return Condition(kind, "True", "Serving", f"{ready} of {wanted} replicas are ready")
 
 
+def _awaits_node(view: StatusInput, name: str) -> bool:
+    """Return whether a pod waits beside its predecessor, and would at least fit in its place."""
+    fits = view.decision.shortage.message is None
+    return fits and name in view.changes.surging_pods and view.existing.pods[name].reason == "Unschedulable"
+
+
 def _is_waiting_as_planned(view: StatusInput, name: str) -> bool:
     pod = view.existing.pods[name]
-    return name in view.changes.pending_pods or awaited_pool(pod) is not None or is_gated(pod)
+    if name in view.changes.pending_pods or _awaits_node(view, name):
+        return True
+    return awaited_pool(pod) is not None or is_gated(pod)
 
 
 def _degraded_condition(view: StatusInput) -> Condition:
@@ -715,15 +725,17 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
     return f"{text}; the gateway is {limit}" if limit else text
 
 
-def _count_ready_members(pods: Mapping[str, ManagedPod]) -> int:
-    """Return the number of ready members in the replica that has the most."""
+def _describe_ready_members(ensemble: InferenceEnsemble, pods: Mapping[str, ManagedPod]) -> str:
+    """Return how many of the spec's members are ready in the replica that has the most, e.g. "1/2"."""
+    members = {member.name for member in ensemble.spec.members}
     ready: dict[str | None, set[str]] = defaultdict(set)
     for pod in pods.values():
         if pod.is_available:
             with suppress(ValueError):  # a malformed annotation
                 cells = labels.parse_cells(pod.annotations, pod.node)
                 ready[pod.labels.get(labels.COPY)].update(member for _, member, _ in cells)
-    return max(map(len, ready.values()), default=0)
+    count = max((len(names & members) for names in ready.values()), default=0)
+    return f"{count}/{len(members)}"
 
 
 def _matrix(view: StatusInput) -> list[dict[str, Any]]:

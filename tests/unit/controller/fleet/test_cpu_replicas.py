@@ -6,6 +6,7 @@ from support.fleet.hardware import Model
 from support.fleet.nodes import get_amount, is_pinned
 
 SMALL_NODE = {"cores": 1, "memory_mib": 3300}
+WAIT_FOR_A_NODE = 300
 
 
 def add_folds(fleet, name="model", members=2, memory_mib=100, **spec):
@@ -91,7 +92,7 @@ def test_pending_pod_does_not_take_the_core_of_an_update(fleet):
     add_folds(fleet, "another")
 
     fleet.roll_out("model", "runtime:2")
-    fleet.run(80)
+    fleet.run(WAIT_FOR_A_NODE + 80)
 
     assert "reason" not in fleet.get_status("model") and len(fleet.list_pods("another")) == 1
 

@@ -130,6 +130,7 @@ def test_only_replica_outlasts_a_cpu_request_that_no_node_meets(fleet, kind):
     assert fleet.list_endpoints("model") == serving
     assert_advice(fleet, "500 cores", "request less CPU")
     fleet.edit("model", placement={"resources": {"requests": {"cpu": "16"}}})
+    fleet.run(300 if kind == "CPU" else 0, round_seconds=10)  # a CPU pod first waits for another node
     assert_recovery(fleet)
 
 

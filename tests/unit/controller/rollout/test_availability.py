@@ -102,8 +102,8 @@ class ChaosCluster:
     def accepts(self, home: Body, pod: Body) -> bool:
         name, asked = home["metadata"]["name"], requested(pod)
         there = [other for other in self.all("Pod") if other["spec"].get("nodeName") == name]
-        if "nodeAffinity" in pod["spec"].get("affinity", {}):
-            affinity = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+        node_affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
+        if affinity := node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution"):
             chosen = affinity["nodeSelectorTerms"][0]["matchFields"][0]["values"] == [name]
         else:
             chosen = pod["spec"].get("nodeSelector", {}).items() <= home["metadata"]["labels"].items()

@@ -16,8 +16,11 @@ from ensemble_operator.controller.scheduler.sharing import get_share, has_outgro
 from ensemble_operator.inventory.builder import KARPENTER_POOL
 from ensemble_operator.inventory.constraints import is_draining
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.unpinned import is_unpinned
 from ensemble_runtime.config import DeviceKind
 
+MAX_UTILIZATION = 0.5
+"""No node above this utilization is emptied. Cluster Autoscaler's default threshold is the same."""
 _NOT_SHARED = "a replica has its own devices: it is too large or too busy for a share, or no shareable GPU has capacity"
 _OVERLOADED = "a replica has outgrown its share or its devices and cannot move: add a GPU, and allow replanning"
 
@@ -195,14 +198,17 @@ def _describe_devices(placed: ReplicaPlacement) -> str:
 
 
 def _split_changing_replicas(state: EnsembleState) -> tuple[set[int], set[int]]:
-    """Return the ready replicas whose new plan needs their present devices, and those whose plan has others."""
+    """Return the ready replicas whose new plan needs their present devices, and those whose plan has others.
+
+    An unpinned pod needs no particular devices; see `rollout.surge`.
+    """
     in_place: set[int] = set()
     surging: set[int] = set()
     for index, digest, devices in state.request.holdings.ready_pods:
         placed = state.placed.get(index)
         if placed is not None and digest != placed.plan.digest:
             overlaps = {(d.node, d.name) for d in devices} & {(d.node, d.name) for d in placed.devices}
-            (in_place if overlaps else surging).add(index)
+            (in_place if overlaps and not is_unpinned(placed.devices) else surging).add(index)
     return in_place, surging
 
 
@@ -230,8 +236,8 @@ def _is_replaceable(snapshot: Snapshot, state: EnsembleState, offer_counts: dict
     if request.demand.replicas != 1 or not state.placed or not request.moves.max_surge:
         return False
     ((index, placed),) = state.placed.items()
-    if any(KARPENTER_POOL in snapshot.free.nodes[node].labels for node in placed.nodes):
-        return False  # Karpenter never disrupts a node that a budget protects
+    if _would_block_scale_down(snapshot, placed):
+        return False
     gpu_only = request.demand.gpu_members.get(index, ())
     constraints = snapshot.quota.limit(request).constraints
     offers = snapshot.free.offers(constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis)
@@ -240,6 +246,18 @@ def _is_replaceable(snapshot: Snapshot, state: EnsembleState, offer_counts: dict
     others = offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
     kinds = {kind for offer in others for kind, _ in offer}
     return _can_run_members(request, kinds, gpu_only)
+
+
+def _would_block_scale_down(snapshot: Snapshot, placed: ReplicaPlacement) -> bool:
+    """Return whether a budget that protects a replica in advance would keep a node that should be removed."""
+    for name in placed.nodes:
+        node = snapshot.free.nodes[name]
+        if KARPENTER_POOL in node.labels:
+            return True  # Karpenter never disrupts a node that a budget protects
+        is_underused = node.removable and snapshot.free.get_utilization(name) <= MAX_UTILIZATION
+        if is_underused and is_unpinned(placed.devices):
+            return True  # consolidation leaves this replica to the pool's autoscaler, which may check budgets first
+    return False
 
 
 def _can_run_members(request: DeviceRequest, kinds: set[DeviceClass], gpu_only: Container[str]) -> bool:

@@ -29,6 +29,7 @@ from ensemble_operator.controller.scheduler.placement import (
     plan_on_devices,
     restrict_to_gpus,
 )
+from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.relocation import relocate_placement
 from ensemble_operator.controller.scheduler.request import DeviceRequest, ReplicaPlacement, Surroundings, Urgency
 from ensemble_operator.inventory.constraints import NodeConstraints
@@ -158,9 +159,10 @@ def _add_pending_replicas(
     if state.nomination is not None or state.declined_rate is not None:
         return
     serving = {pod.replica for pod in request.holdings.ready_pods}
-    # A rollout that cannot surge first tries the devices of the pods that it replaces.
+    may_replace = request.moves.surge or request.moves.allows_gap
+    # A rollout first tries the cores of the pods that it replaces, so that it can fall back to them.
     for index in sorted(request.demand.indices.difference(state.placed, request.holdings.replaced, state.preempted)):
-        may_wait = request.moves.surge if index in serving else not must_yield
+        may_wait = may_replace if index in serving else not must_yield
         if not may_wait or _is_stranded_across_nodes(state, index):
             continue
         placed = _recover_pending_plan(snapshot, request, index) or _plan_smallest_pod(snapshot, request, index)
@@ -191,6 +193,8 @@ def _is_stranded_across_nodes(state: EnsembleState, index: int) -> bool:
 def _plan_smallest_pod(snapshot: Snapshot, request: DeviceRequest, index: int) -> ReplicaPlacement | None:
     """Plan a replica on few cores: of a node like the existing ones, or else of one with any amount of memory."""
     request = restrict_to_gpus(request, index)
+    if request.moves.allows_gap and index in request.holdings.replicas:
+        request = refund_pod_quota(request, request.holdings.replicas[index].devices)
     samples = [device for device in request.problem.devices if device.kind is DeviceKind.CPU]
     shapes = [(device.type, int(MAX_NODE_FRACTION * device.memory_bytes)) for device in samples]
     shapes += [(device.type, ANY_NODE_BYTES) for device in samples]
