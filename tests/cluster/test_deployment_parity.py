@@ -90,7 +90,8 @@ def test_ensemble_serves_whenever_the_deployment_does(space: Space, mistake: Mis
         wait_for(lambda: "used" in admin.get(quota).get("status", {}), "the quota's usage")
 
     apply_deployment(space, pod, mistake)
-    apply_ensemble(space, mistake.placement)
+    # The preflight begins when the surge pod has waited a third of the deadline for a node.
+    apply_ensemble(space, mistake.placement, rollout={"progressTimeoutSeconds": 30})
     wait_for(lambda: mistake.cause in space.condition("e", "Degraded")[2], "the cause")
     apply_ensemble(space, mistake.placement, rollout={"progressTimeoutSeconds": 1})
     wait_for(lambda: space.status("e").get("reason") == "RolledBack", "the rollback")

@@ -167,7 +167,9 @@ def test_mesh_sidecars_do_not_block_any_ensemble(space: Space, meshed: Space) ->
     apply_on_cores(meshed, "first", "a", "b", "c", "d", devices={"kinds": ["CPU"], "max": 4}, **here)
     meshed.wait("first")
     assert len(devices(meshed, "first")) == 3
-    apply_on_cores(meshed, "first", "a", "b", **here)
+    # The new pod first waits a third of the deadline for another node.
+    impatient = here | {"rollout": {"replan": "Never", "progressTimeoutSeconds": 45}}
+    apply_on_cores(meshed, "first", "a", "b", **impatient)
     meshed.wait("first", "Progressing", "False")
     wait_for(lambda: len(devices(meshed, "first")) == 2, "two cores are enough for it")
     apply_on_cores(space, "second", "c", "d", **here)

@@ -29,6 +29,7 @@ from ensemble_operator.manifests.pod import (
     CONFIG_FOLDER,
     FILE_OPTIONS,
     SAFE_TO_EVICT,
+    PodTemplate,
     Workload,
     add_serving_settings,
     add_shard_settings,
@@ -130,11 +131,7 @@ def build_replica_objects(
         spec = template.spec
         add_serving_settings(spec, config.serving)
         add_update_volume(spec)
-        if not has_own_node:
-            spread_replicas(spec, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
-        if _can_move_freely(plan):
-            avoid_gpu_nodes(spec)
-            template.annotations.setdefault(SAFE_TO_EVICT, "true")
+        _add_scheduling_hints(template, plan, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
         download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release, is_head=part.head)
         add_download_sidecars(spec, download_secrets, settings)
         if part.head:
@@ -172,9 +169,14 @@ def build_replica_objects(
     return objects
 
 
-def _can_move_freely(plan: Plan) -> bool:
-    """Return whether a replica is one CPU pod that names no node. It may still select the pool that it waits for."""
-    return is_unpinned([replace(device, awaits=()) for device in plan.devices])
+def _add_scheduling_hints(template: PodTemplate, plan: Plan, sibling_labels: labels.Labels) -> None:
+    """Guide kube-scheduler and node autoscalers, if the replica is one CPU pod that names no node."""
+    if is_unpinned(plan.devices):
+        spread_replicas(template.spec, sibling_labels)
+    # A pod that waits for a pool is unpinned once it is scheduled.
+    if is_unpinned([replace(device, awaits=()) for device in plan.devices]):
+        avoid_gpu_nodes(template.spec)
+        template.annotations.setdefault(SAFE_TO_EVICT, "true")
 
 
 def _choose_node(part: PodPlan, plan: Plan) -> str | None:

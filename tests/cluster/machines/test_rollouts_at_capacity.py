@@ -28,7 +28,7 @@ def blocked(pair: Served, words: str) -> str:
         _, reason, message = pair.space.condition(pair.name, "Progressing")
         return reason == "UpgradeBlocked" and words in message
 
-    wait_for(said, f"UpgradeBlocked: {words}", 30)
+    wait_for(said, f"UpgradeBlocked: {words}", 70)
     return pair.space.condition(pair.name, "Progressing")[2]
 
 
@@ -55,7 +55,9 @@ def test_rolling_update_replaces_replicas_in_turn_without_errors(pair: Served) -
     with pair.load() as load:
         load.more()
         weights = [member | {"weight": 1.0 + i} for i, member in enumerate(pair.manifest["spec"]["members"])]
-        pair.apply(members=weights, combination=choose_other_rule(pair))
+        # The new pods first wait a third of the deadline for a node.
+        pair.apply(members=weights, combination=choose_other_rule(pair), rollout={"progressTimeoutSeconds": 120})
+        wait_for(lambda: pair.space.condition(pair.name, "Progressing")[1] == "AwaitingNodes", "the Pending pods")
         blocked(pair, "strategy RollingUpdate stops ")
         complete(pair, load)
     assert not load.failures, load.summary()

@@ -233,7 +233,9 @@ def _is_surge_rejected(snapshot: EnsembleSnapshot, changes: Changes, result: App
     if error is None:
         return False
     is_freeing_quota = any(pod.deleting and name not in changes.stuck for name, pod in snapshot.existing.pods.items())
-    if is_freeing_quota or changes.remove:
+    # After a failed write, the applier deletes only broken pods.
+    removes_broken_pod = any(removal.pod.lost or not removal.pod.is_available for removal in changes.remove)
+    if is_freeing_quota or removes_broken_pod:
         return False
     exceeds_quota = error.status == FORBIDDEN and is_quota_error(str(error))
     return exceeds_quota or (changes.evacuating and not error.is_transient)

@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord
+from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord, awaited_pool, is_gated
 from ensemble_operator.controller.rollout.history import get_start_time
-from ensemble_operator.controller.rollout.progress import Progress, describe_late_pod, is_deadline_paused
+from ensemble_operator.controller.rollout.preflight import Preflight
+from ensemble_operator.controller.rollout.progress import Progress, describe_late_pod
+from ensemble_operator.inventory.unpinned import is_unscheduled
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,21 +25,23 @@ class Attempt:
 
     @classmethod
     def observe(
-        cls, names: frozenset[str], pods: Mapping[str, ManagedPod], errors: Mapping[str, str], preflight: str | None
+        cls, names: frozenset[str], pods: Mapping[str, ManagedPod], errors: Mapping[str, str], preflight: Preflight
     ) -> Attempt:
         """Collect the pods with these names, and the first of the `errors` of those that were not created."""
         live = {name: pod for name, pod in pods.items() if name in names and not pod.deleting}
         rejected = names.intersection(errors).difference(live)
+        # A surge that a quota has rejected is not the cause if the preflight shows that the pod would fail anyway.
+        is_rejected = bool(rejected) and not preflight.has_error
         return cls(
             ready=tuple(pod for pod in live.values() if pod.ready),
             unready={name: pod for name, pod in live.items() if not pod.ready},
-            obstacle=errors[min(rejected)] if rejected else preflight,
+            obstacle=errors[min(rejected)] if is_rejected else preflight.waits_for,
         )
 
 
 def find_waiting_since(stored: SpecRevisionRecord, attempt: Attempt, now: datetime) -> float:
     """Return the value of `RolloutState.waiting_since`. Only a pod that becomes ready restarts the deadline."""
-    if any(map(is_deadline_paused, attempt.unready.values())):
+    if any(map(_pauses_deadline, attempt.unready.values())):
         return 0.0
     times = [get_start_time(stored), *(pod.ready_since for pod in attempt.ready if pod.ready_since)]
     last_progress = max(datetime.fromisoformat(time).timestamp() for time in times)
@@ -48,6 +52,11 @@ def find_waiting_since(stored: SpecRevisionRecord, attempt: Attempt, now: dateti
     return max(now.timestamp(), last_progress) if is_waiting else 0.0
 
 
+def _pauses_deadline(pod: ManagedPod) -> bool:
+    """Return whether a pod waits for a declared pool, which has its own limit, or is pinned and waits in a queue."""
+    return awaited_pool(pod) is not None or (is_gated(pod) and not is_unscheduled(pod.devices))
+
+
 def check_budget(progress: Progress, attempt: Attempt, seconds: float, timeout: float) -> Progress:
     """Apply the deadline to a revision that has tried for `seconds`, however many pods it has had meanwhile.
 
@@ -55,7 +64,9 @@ def check_budget(progress: Progress, attempt: Attempt, seconds: float, timeout: 
     first pod that misses that deadline may still move, but the second may not.
     """
     if progress.late is not None:
-        return replace(progress, is_final=seconds >= 2 * timeout)
+        # A Pending pod may be late only because the preflight keeps its predecessor.
+        late = f"{attempt.obstacle}; {progress.late}" if attempt.obstacle else progress.late
+        return replace(progress, late=late, is_final=seconds >= 2 * timeout)
     failing = [name for name, pod in attempt.unready.items() if pod.problem is not None]
     if not failing and attempt.obstacle is None:
         return progress

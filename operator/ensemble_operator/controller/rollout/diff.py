@@ -59,7 +59,7 @@ from ensemble_operator.controller.rollout.strategy import (
     RunningPod,
     next_rollout_step,
 )
-from ensemble_operator.controller.rollout.surge import resolve_surges
+from ensemble_operator.controller.rollout.surge import Surges, resolve_surges
 from ensemble_operator.controller.rollout.traffic import (
     TrafficChanges,
     choose_exclusive_revision,
@@ -128,7 +128,7 @@ class Changes:
     progress: Progress = field(default_factory=Progress)
     preflight: Preflight = field(default_factory=Preflight)
     pending_pods: frozenset[str] = frozenset()
-    """The names of the pods for `PlacementDecision.pending`."""
+    """The pods that no deletion waits for: those of `PlacementDecision.pending`, and `Surges.rejected`."""
     surging_pods: frozenset[str] = frozenset()
     """The names in `Surges.waiting`."""
     proven: bool = False
@@ -235,10 +235,10 @@ def _compute_object_changes(
     pending_pods = _list_pod_names(pending)
     running = _add_gpu_conflicts(_exclude_live_pods(running, pending_pods), plans, existing)
     surges = resolve_surges(wanted, running, existing.pods, ensemble.spec, decision.placement, now)
-    wanted = surges.pod_sets
+    wanted = tuple(surges.pod_sets)
     present = _find_stored_revision(ensemble.spec, decision, existing)
     proven = present is not None and present.served
-    limits = _resolve_limits(ensemble, existing, present)
+    limits = _resolve_limits(ensemble, existing, present, surges)
     strategy = _choose_strategy(rollout.strategy, decision)
     step = next_rollout_step(wanted, running, strategy, decision.shortage.stranded, decision.shortage.taken, limits)
     progress = check_progress(wanted, existing.pods, get_start_time(present) if present else None, timeout, now)
@@ -287,7 +287,7 @@ def _compute_object_changes(
         traffic=route_traffic(existing.pods, exclusive),
         remove=removals,
         preflight=preflight,
-        pending_pods=pending_pods,
+        pending_pods=pending_pods | surges.rejected,
         surging_pods=frozenset(surges.waiting),
         delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=is_suspended)),
         history=history,
@@ -370,7 +370,7 @@ def _check_new_revision(
     now: datetime,
 ) -> Progress:
     """Return the progress of a revision that has not served. It is rolled back if it is late."""
-    attempt = Attempt.observe(_list_pod_names(wanted), existing.pods, existing.rejected_pods, preflight.waits_for)
+    attempt = Attempt.observe(_list_pod_names(wanted), existing.pods, existing.rejected_pods, preflight)
     can_roll_back = find_last_good(existing.spec_revisions) is not None
     is_down = not any(pod.is_head and pod.is_available for pod in existing.pods.values())
     if can_roll_back and is_down and (failure := find_failure_in_outage(attempt, decision)):
@@ -539,12 +539,14 @@ def _count_desired_replicas(spec: EnsembleSpec, stored: SpecRevisionRecord | Non
 
 
 def _resolve_limits(
-    ensemble: InferenceEnsemble, existing: ObservedObjects, stored: SpecRevisionRecord | None
+    ensemble: InferenceEnsemble, existing: ObservedObjects, stored: SpecRevisionRecord | None, surges: Surges
 ) -> RolloutLimits:
     """Return the rollout's limits. Revisions are never mixed if TLS changes, since a client speaks one protocol."""
     rollout, replicas, tls = ensemble.spec.rollout, ensemble.spec.replicas, ensemble.spec.serving.tls is not None
     changes_tls = any(pod.tls != tls for pod in existing.pods.values() if pod.is_head)
     mix = False if changes_tls else rollout.mix_revisions
+    if mix is None and surges.lacks_capacity:
+        mix = True  # a replaced pod must not wait for the switch, because a Pending pod may need its cores
     desired = _count_desired_replicas(ensemble.spec, stored)
     return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix, desired)
 
@@ -721,9 +723,10 @@ def _build_budget(
     if not held and running and decision.placement.replaceable and not (may_evict or is_pending or is_draining):
         held = len(names)
     stranded = sum(pod.replica in decision.shortage.stranded for pod in running)
-    found = build_disruption_budget(
-        owner, len(wanted) + len(decision.shortage.stranded), len(names) + stranded, held=held
-    )
+    # Without the Pending pods, each eviction would lower the minimum, and a drain would take one replica after another.
+    pending = len(decision.placement.pending)
+    replicas = len(wanted) + len(decision.shortage.stranded) + pending
+    found = build_disruption_budget(owner, replicas, len(names) + stranded + pending, held=held)
     return [found] if found else []
 
 

@@ -9,7 +9,6 @@ from datetime import datetime
 from ensemble_operator.controller.decision import Decision, NodeFault
 from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet
-from ensemble_operator.inventory.unpinned import is_unscheduled
 
 NODES_TO_BLAME = 3
 """The number of nodes on which a new revision may fail before it is rolled back."""
@@ -48,11 +47,6 @@ def describe_unready(pod: ManagedPod) -> str:
 def describe_late_pod(name: str, pod: ManagedPod, timeout: float) -> str:
     """Return the message about a pod that has missed the deadline."""
     return f"pod {name} was not ready within {timeout:g} s: {describe_unready(pod)}"
-
-
-def is_deadline_paused(pod: ManagedPod) -> bool:
-    """Return whether a pod waits for a declared pool, which has its own limit, or is pinned and waits in a queue."""
-    return awaited_pool(pod) is not None or (is_gated(pod) and not is_unscheduled(pod.devices))
 
 
 def has_ready_head(pods: Mapping[str, ManagedPod], revision: str | None) -> bool:
@@ -135,7 +129,8 @@ def check_progress(
 
     A pod's timer starts when it is created or becomes unready. It restarts whenever another pod becomes ready, so
     replicas that are replaced in sequence each get the full timeout. Recreating a failed pod does not restart it. The
-    timer restarts once all pods of the replica are scheduled; see also `is_deadline_paused`.
+    timer is paused while a pod of the replica waits for a scale-up or a scheduling gate, and restarts once all are
+    scheduled.
 
     A pod is overdue at the deadline. One that is backing off makes no progress, and is overdue earlier, so that
     `NODES_TO_BLAME` nodes are tried within one deadline.
@@ -202,7 +197,7 @@ def _unready_pods(
 ) -> Iterator[tuple[str, datetime]]:
     """Yield the unready pods of a replica, each with the start of its timer."""
     own = {name: pods[name] for name in pod_set.pods if name in pods}
-    if any(map(is_deadline_paused, own.values())):
+    if any(awaited_pool(pod) is not None or is_gated(pod) for pod in own.values()):
         return
     scheduled = max((_parse_time(pod.placed_since, last) for pod in own.values()), default=last)
     for name, pod in own.items():

@@ -9,27 +9,32 @@ keeps its place in the queues.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.controller.decision import PlacementDecision
 from ensemble_operator.controller.kube.records import ManagedPod, is_gated
-from ensemble_operator.controller.rollout.strategy import DesiredPodSet, RunningPod
-from ensemble_operator.inventory.unpinned import is_unpinned
+from ensemble_operator.controller.rollout.strategy import DesiredPodSet, RunningPod, Slot
+from ensemble_operator.inventory.unpinned import is_unpinned, is_unscheduled
 
 _PATIENCE_SECONDS = 300.0
 """The wait for a node or a queue. It takes at most a third of the deadline, so that the update can still complete."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Surges:
-    """The desired pods, each with the devices that other pods must release for it."""
+    """The state of the unpinned pods that have a predecessor."""
 
-    pod_sets: tuple[DesiredPodSet, ...]
-    waiting: Mapping[str, float]
-    """By name, the seconds that each Pending pod still waits beside its predecessor."""
+    pod_sets: list[DesiredPodSet] = field(default_factory=list)
+    """All desired pods, each with the devices that other pods must release for it."""
+    waiting: dict[str, float] = field(default_factory=dict)
+    """By name, the seconds that each Pending pod still waits before its predecessor may stop."""
+    rejected: set[str] = field(default_factory=set)
+    """The pods that a quota is likely to reject, and whose predecessors stay."""
+    lacks_capacity: bool = False
+    """Whether kube-scheduler, a queue or a quota holds one of them."""
 
 
 def allows_gap(spec: EnsembleSpec) -> bool:
@@ -41,6 +46,43 @@ def allows_gap(spec: EnsembleSpec) -> bool:
     return is_recreated or limit > 0 or spec.rollout.surge_limit(spec.replicas) == 0
 
 
+@dataclass(frozen=True, slots=True)
+class _Successor:
+    """An unpinned pod that replaces a scheduled one."""
+
+    pod_set: DesiredPodSet
+    predecessor: RunningPod
+    pod: ManagedPod | None
+    """None until it is created."""
+    is_rejected: bool
+    fits_a_node: bool
+    """Whether the allocator has booked it on an existing node."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether kube-scheduler, a queue or a quota keeps it from starting."""
+        if self.pod is None:
+            return self.is_rejected
+        return not self.pod.node and self.pod.problem is not None
+
+    @property
+    def fits_in_place(self) -> bool:
+        """Whether it is planned on the cores of its predecessor."""
+        return not self.predecessor.devices.isdisjoint(self.pod_set.devices)
+
+    def needs_place(self, spec: EnsembleSpec) -> bool:
+        """Return whether its predecessor should stop, once the wait is over."""
+        if not self.predecessor.ready:
+            may_stop = self.fits_a_node or allows_gap(spec)
+            return self.fits_in_place or (self.is_held and may_stop)
+        if not self.is_held:
+            return False
+        accepts_gap = self.predecessor.revision != self.pod_set.revision and allows_gap(spec)
+        if self.pod is not None and is_gated(self.pod):
+            return accepts_gap  # a queue may give the freed quota to another workload
+        return self.fits_in_place or (self.is_rejected and accepts_gap)
+
+
 def resolve_surges(
     wanted: Sequence[DesiredPodSet],
     running: Sequence[RunningPod],
@@ -49,44 +91,48 @@ def resolve_surges(
     placement: PlacementDecision,
     now: datetime,
 ) -> Surges:
-    """Decide for each unpinned pod whether the ready pods of its replica are in its way."""
+    """Decide for each unpinned pod whether its predecessor is in its way."""
     patience = min(_PATIENCE_SECONDS, spec.rollout.progress_timeout_seconds / 3)
-    pod_sets = []
-    waiting = {}
+    surges = Surges()
     for pod_set in wanted:
-        name = pod_set.pods[0]
-        predecessors = _list_predecessors(pod_set, running)
-        if not predecessors or not is_unpinned(placement.plans[pod_set.replica].devices):
-            pod_sets.append(pod_set)
+        successor = _find_successor(pod_set, running, pods, placement)
+        if successor is None:
+            surges.pod_sets.append(pod_set)
             continue
-        pod = pods.get(name)
-        if pod is None:
-            is_held = placement.is_surge_rejected
-        elif pod.node:
-            is_held = False
-        else:
-            seconds_left = patience - pod.compute_age(now)
-            is_held = seconds_left <= 0
-            if not is_held:
-                waiting[name] = seconds_left
-        must_stop = is_held and _is_worth_stopping(predecessors, pod_set, pod, spec)
-        in_the_way = predecessors[0].devices if must_stop else frozenset()
-        pod_sets.append(replace(pod_set, devices=in_the_way))
-    return Surges(tuple(pod_sets), waiting)
+        name = pod_set.pods[0]
+        surges.lacks_capacity |= successor.is_held
+        seconds_left = 0.0 if successor.pod is None else patience - successor.pod.compute_age(now)
+        is_waiting = successor.is_held and successor.predecessor.ready and seconds_left > 0
+        devices: frozenset[Slot] = frozenset()
+        if is_waiting:
+            surges.waiting[name] = seconds_left
+        elif successor.needs_place(spec):
+            devices = successor.predecessor.devices
+        elif successor.is_rejected:
+            surges.rejected.add(name)
+        surges.pod_sets.append(replace(pod_set, devices=devices))
+    return surges
 
 
-def _list_predecessors(pod_set: DesiredPodSet, running: Sequence[RunningPod]) -> list[RunningPod]:
-    ready = [pod for pod in running if pod.replica == pod_set.replica and pod.is_available]
-    return [pod for pod in ready if pod.name not in pod_set.pods]
-
-
-def _is_worth_stopping(
-    predecessors: Sequence[RunningPod], pod_set: DesiredPodSet, pod: ManagedPod | None, spec: EnsembleSpec
-) -> bool:
-    """Return whether the predecessors should stop for a pod that is Pending or, if it is None, was rejected."""
-    is_update = predecessors[0].revision != pod_set.revision
-    accepts_gap = is_update and allows_gap(spec)
-    if pod is not None and is_gated(pod):
-        return accepts_gap  # a queue may give the freed quota to another workload
-    fits_in_place = any(old.devices & pod_set.devices for old in predecessors)
-    return fits_in_place or (pod is None and accepts_gap)
+def _find_successor(
+    pod_set: DesiredPodSet, running: Sequence[RunningPod], pods: Mapping[str, ManagedPod], placement: PlacementDecision
+) -> _Successor | None:
+    """Return None if the set is pinned or replaces no pod. Of several predecessors, a ready one counts."""
+    devices = placement.plans[pod_set.replica].devices
+    if not is_unpinned(devices):
+        return None
+    predecessors = []
+    for other in running:
+        is_live = other.placed and not other.deleting and not other.ended
+        if is_live and other.replica == pod_set.replica and other.name not in pod_set.pods:
+            predecessors.append(other)
+    if not predecessors:
+        return None
+    pod = pods.get(pod_set.pods[0])
+    return _Successor(
+        pod_set=pod_set,
+        predecessor=max(predecessors, key=lambda other: (other.ready, other.name)),
+        pod=pod,
+        is_rejected=pod is None and placement.is_surge_rejected,
+        fits_a_node=not is_unscheduled(devices),
+    )

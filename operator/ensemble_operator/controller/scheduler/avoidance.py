@@ -14,6 +14,7 @@ from ensemble_operator.controller.scheduler.request import Replica
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
+from ensemble_runtime.config import DeviceKind
 
 
 def find_avoided_nodes(
@@ -65,6 +66,25 @@ def find_broken_nodes(faults: Mapping[str, NodeFault], nodes: Iterable[Node]) ->
         if is_cause or _is_pool(name):
             broken.add(name)
     return _expand_pools(frozenset(broken), nodes)
+
+
+def exclude_failed_cpu_pods(
+    pods: Iterable[AdoptedPod], faults: Mapping[str, NodeFault], pod_revision: PodRevision
+) -> tuple[list[AdoptedPod], set[str]]:
+    """Return the pods without the unready CPU pods of a failed revision, and the nodes that only those avoid.
+
+    Retries may have pinned them. A pod of `pod_revision` that inherited their cores or their faults would stay pinned.
+    """
+    kept = []
+    failed_revisions = set()
+    for pod in pods:
+        has_failed = pod.serving and not pod.ready and pod.pod_revision != pod_revision
+        is_on_cpu = {device.kind for device in pod.devices} == {DeviceKind.CPU}
+        if has_failed and is_on_cpu:
+            failed_revisions.add(pod.pod_revision)
+        else:
+            kept.append(pod)
+    return kept, {node for node, fault in faults.items() if fault.pod_revision in failed_revisions}
 
 
 def find_stuck_replicas(

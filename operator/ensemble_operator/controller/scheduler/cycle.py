@@ -35,7 +35,7 @@ from ensemble_operator.controller.decision import (
     Shortage,
     Shortfall,
 )
-from ensemble_operator.controller.kube.records import EnsembleRecord
+from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.controller.rollout.strategy import Slot
@@ -44,6 +44,7 @@ from ensemble_operator.controller.scheduler.allocation import Allocation, Grant,
 from ensemble_operator.controller.scheduler.allocation.unpinned import can_be_unpinned
 from ensemble_operator.controller.scheduler.avoidance import (
     cancel_failed_moves,
+    exclude_failed_cpu_pods,
     find_avoided_nodes,
     find_broken_nodes,
     find_slow_replicas,
@@ -140,6 +141,7 @@ from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
+from ensemble_operator.manifests.revision import SpecRevision
 from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
@@ -641,9 +643,7 @@ class _SchedulingCycle:
         assert pod_revision is not None
         memory = self._cache.ensembles[record.uid]
         _, spec_revision = self._cache.get_hashes(record, spec, rollout.digests)
-        pods = self._pods.by_owner[record.uid]
-        if rollout.state.is_promoted_in_place:  # the plans of pods that were updated in place count as up to date
-            pods = [replace(p, spec_revision=spec_revision) if p.pod_revision == pod_revision else p for p in pods]
+        pods = self._list_pods(record.uid, selection, spec_revision)
         if spec.autoscaling is None or is_fallback:
             replica_indices = memory.get_replica_indices(spec.replicas, pods)
         else:
@@ -651,6 +651,13 @@ class _SchedulingCycle:
 
         no_surge = record.uid in self._cluster.state.rejected_surges
         is_granted = memory.spec_revision == spec_revision and not (no_surge and pods)
+        history = self._cluster.spec_revisions.get(record.uid, ())
+        faults = self._cluster.node_faults.get(record.uid, {})
+        avoid = self._find_avoided_nodes(record.uid)
+        is_unpinnable = can_be_unpinned(spec, context.constraints, self._cluster)
+        if is_unpinnable and rollout.rollback is not None and not no_surge:
+            pods, innocent_nodes = exclude_failed_cpu_pods(pods, faults, pod_revision)
+            avoid -= innocent_nodes
         holding = find_held_devices(
             pods,
             memory.replicas if is_granted else None,
@@ -659,9 +666,6 @@ class _SchedulingCycle:
             prefer_ready=rollout.rollback is not None or no_surge or is_fallback,
             replicas=() if context.is_profiling else replica_indices,  # running pods are not replaced while profiling
         )
-        history = self._cluster.spec_revisions.get(record.uid, ())
-        faults = self._cluster.node_faults.get(record.uid, {})
-        avoid = self._find_avoided_nodes(record.uid)
         broken_nodes = find_broken_nodes(faults, self._inventory.nodes)
         # A move to a node that has since begun to drain has failed too.
         stuck = find_stuck_replicas(holding.replicas, pods, avoid, faults)
@@ -701,10 +705,19 @@ class _SchedulingCycle:
             vacated=memory.vacated - self._pods.stuck_slots,
             ready_pods=list_ready_pods(pods, pod_revision),
             with_predecessor=find_replicas_with_predecessor(pods, pod_revision),
-            is_update=not selection.has_served and find_last_good(history) is not None,
+            is_update=_is_update(selection, history),
             default_cpu_devices=self._get_default_cpu_devices(record.uid, spec),
-            can_be_unpinned=can_be_unpinned(spec, context.constraints, self._cluster),
+            can_be_unpinned=is_unpinnable,
         )
+
+    def _list_pods(self, uid: str, selection: Selection, spec_revision: SpecRevision) -> list[AdoptedPod]:
+        """Return an ensemble's pods. The plans of those that were updated in place count as up to date."""
+        rollout = selection.rollout
+        pods = []
+        for pod in self._pods.by_owner[uid]:
+            is_updated = rollout.state.is_promoted_in_place and pod.pod_revision == rollout.pod_revision
+            pods.append(replace(pod, spec_revision=spec_revision) if is_updated else pod)
+        return pods
 
     def _get_default_cpu_devices(self, uid: str, spec: EnsembleSpec) -> int:
         return self._scheduler.default_cpu_devices if has_default_size(spec) and self._has_modest_default(uid) else 0
@@ -904,6 +917,11 @@ class _SchedulingCycle:
         needs_cycle = self._needs_cycle or any(decision.scaling.is_sizing for decision in self._decisions.values())
         prices = compute_node_prices(self._inventory.nodes)
         return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle, prices)
+
+
+def _is_update(selection: Selection, history: Iterable[SpecRevisionRecord]) -> bool:
+    """Return the value of `MovePolicy.is_update`."""
+    return not selection.has_served and find_last_good(history) is not None
 
 
 def _collect_nodes(pods: Iterable[AdoptedPod]) -> set[str]:

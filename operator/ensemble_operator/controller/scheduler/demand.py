@@ -17,7 +17,6 @@ from ensemble_operator.controller.decision import ObjectKey, StageRatios, have_r
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.strategy import Slot
-from ensemble_operator.controller.rollout.surge import allows_gap
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant
 from ensemble_operator.controller.scheduler.relocation import resolve_planned_nodes
 from ensemble_operator.controller.scheduler.request import (
@@ -69,8 +68,12 @@ def find_scheduled_replicas(pods: Iterable[AdoptedPod], pod_revision: PodRevisio
 
 def find_replicas_with_predecessor(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> frozenset[int]:
     """Return the replicas whose next pod would be a successor: they have a ready pod, or one of another revision."""
-    scheduled = (pod for pod in pods if pod.serving and pod.bound)
-    return frozenset(pod.replica for pod in scheduled if pod.ready or pod.pod_revision != pod_revision)
+    replicas = set()
+    for pod in pods:
+        is_outdated = pod.serving and pod.bound and pod.pod_revision != pod_revision
+        if is_outdated or pod.is_available:
+            replicas.add(pod.replica)
+    return frozenset(replicas)
 
 
 def list_ready_pods(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> tuple[ReadyPod, ...]:
@@ -144,7 +147,7 @@ class Demand:
     with_predecessor: frozenset[int] = frozenset()
     """See `find_replicas_with_predecessor`."""
     is_update: bool = False
-    """Whether the spec has not served yet, and an earlier one has."""
+    """See `MovePolicy.is_update`."""
     observed_rate: float | None = None
     """See `ReplicaDemand.observed_rate`."""
     peak_rate: float | None = None
@@ -332,7 +335,7 @@ def build_request(
     moves = MovePolicy(
         surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
         max_surge=demand.max_surge,
-        allows_gap=demand.is_update and allows_gap(spec),
+        is_update=demand.is_update,
         replans=can_replan(spec) and demand.max_surge > 0,
         ratios_drifted=demand.ratios_drifted,
         movable=movable.for_consolidation,
@@ -474,8 +477,10 @@ def _exclude_obsolete_pending(
     pods: Sequence[AdoptedPod], revisions: tuple[PodRevision, SpecRevision]
 ) -> Iterator[AdoptedPod]:
     """Skip the unscheduled, unpinned pods that hold nothing: those of other revisions, or on a predecessor's cores."""
-    scheduled = (pod for pod in pods if pod.serving and pod.bound)
-    taken = {get_pod_group(device) for pod in scheduled for device in pod.devices}
+    taken: set[str] = set()
+    for pod in pods:
+        if pod.serving and pod.bound:
+            taken.update(map(get_pod_group, pod.devices))
     for pod in pods:
         is_current = (pod.pod_revision, pod.spec_revision) == revisions
         is_pending = not pod.bound and is_unscheduled(pod.devices)

@@ -106,9 +106,14 @@ def explain_frozen(grant: Grant) -> Shortfall:
     return Shortfall(f"{NO_CAPACITY}: {grant.waiting}" if grant.waiting else NO_CAPACITY, grant.remedy)
 
 
+def _may_stop_old_pods(demand: Demand) -> bool:
+    """Return whether an update may stop pods for Pending ones. The last good spec must not undo that."""
+    return demand.is_update and allows_gap(demand.spec)
+
+
 def split_pending_plans(demand: Demand, grant: Grant) -> tuple[dict[int, Plan], dict[int, Plan]]:
     """Return `PlacementDecision.plans` and `pending`. A Pending pod that replaces another is part of the rollout."""
-    has_stopped_old_pods = demand.is_update and allows_gap(demand.spec) and not grant.plans
+    has_stopped_old_pods = _may_stop_old_pods(demand) and not grant.plans
     plans = dict(grant.plans)
     pending: dict[int, Plan] = {}
     for index, plan in grant.pending.items():
@@ -123,5 +128,5 @@ def count_replicas(draft: Draft, allocation: Allocation) -> int:
         return len(draft.decision.placement.plans) + stranded
     demand, request = draft.request
     plans, pending = split_pending_plans(demand, allocation.grants[request.key])
-    waiting = len(pending) if request.moves.allows_gap else 0
+    waiting = len(pending) if _may_stop_old_pods(demand) else 0
     return len(plans) + waiting + stranded

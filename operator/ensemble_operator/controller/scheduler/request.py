@@ -254,8 +254,8 @@ class MovePolicy:
     """Whether a running replica that must change moves to free devices, if there are any."""
     max_surge: int = 0
     """Maximum number of replicas that may have a replacement starting beside them."""
-    allows_gap: bool = False
-    """Whether an update is in progress, for which the spec lets a ready pod stop without a ready successor."""
+    is_update: bool = False
+    """Whether the spec has not served yet, and an earlier one has."""
     replans: bool = False
     """Whether replicas move to free devices for a better plan."""
     ratios_drifted: bool = False

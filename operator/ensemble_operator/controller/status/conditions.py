@@ -570,8 +570,8 @@ def _pod_progress_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", "AwaitingNodes", awaited)
     if queued := describe_gated_pods(pods):
         return Condition(kind, "True", GATED, queued)
-    if unscheduled := [name for name in wanted & pods.keys() if _awaits_node(view, name)]:
-        return Condition(kind, "True", "AwaitingNodes", f"{len(unscheduled)} of {len(wanted)} pods wait for a node")
+    if unscheduled := sum(_awaits_node(view, name) for name in wanted):
+        return Condition(kind, "True", "AwaitingNodes", f"{unscheduled} of {len(wanted)} pods wait for a node")
     count = f"{len(ready)} of {len(wanted)} pods"
     if decision.rollout.rollback is not None:
         return Condition(kind, "True", "RollingBack", f"{count} of the previous revision are ready")

@@ -29,7 +29,6 @@ from ensemble_operator.controller.scheduler.placement import (
     plan_on_devices,
     restrict_to_gpus,
 )
-from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.relocation import relocate_placement
 from ensemble_operator.controller.scheduler.request import DeviceRequest, ReplicaPlacement, Surroundings, Urgency
 from ensemble_operator.inventory.constraints import NodeConstraints
@@ -159,13 +158,13 @@ def _add_pending_replicas(
     if state.nomination is not None or state.declined_rate is not None:
         return
     serving = {pod.replica for pod in request.holdings.ready_pods}
-    may_replace = request.moves.surge or request.moves.allows_gap
+    may_replace = request.moves.surge or request.moves.is_update
     # A rollout first tries the cores of the pods that it replaces, so that it can fall back to them.
     for index in sorted(request.demand.indices.difference(state.placed, request.holdings.replaced, state.preempted)):
         may_wait = may_replace if index in serving else not must_yield
         if not may_wait or _is_stranded_across_nodes(state, index):
             continue
-        placed = _recover_pending_plan(snapshot, request, index) or _plan_smallest_pod(snapshot, request, index)
+        placed = _recover_pending_plan(snapshot, request, index) or _plan_pending_pod(snapshot, state, index)
         if placed is None:
             continue
         if not is_unpinned(placed.devices):
@@ -190,22 +189,33 @@ def _is_stranded_across_nodes(state: EnsembleState, index: int) -> bool:
     return len(nodes) > 1 or len(running_members) < len(state.request.members)
 
 
-def _plan_smallest_pod(snapshot: Snapshot, request: DeviceRequest, index: int) -> ReplicaPlacement | None:
-    """Plan a replica on few cores: of a node like the existing ones, or else of one with any amount of memory."""
-    request = restrict_to_gpus(request, index)
-    if request.moves.allows_gap and index in request.holdings.replicas:
-        request = refund_pod_quota(request, request.holdings.replicas[index].devices)
+def _plan_pending_pod(snapshot: Snapshot, state: EnsembleState, index: int) -> ReplicaPlacement | None:
+    """Plan a replica on a node like the existing ones, or else on one with any amount of memory."""
+    request = restrict_to_gpus(state.request, index)
     samples = [device for device in request.problem.devices if device.kind is DeviceKind.CPU]
     shapes = [(device.type, int(MAX_NODE_FRACTION * device.memory_bytes)) for device in samples]
     shapes += [(device.type, ANY_NODE_BYTES) for device in samples]
-    sizes = doubling_sizes(request.demand.max_devices, request.demand.min_devices)
+    sizes = _list_sizes(state)
+    if not request.moves.is_update:  # an update frees quota as it goes, so only the API server can reject its pods
+        sizes = [size for size in sizes if _has_quota(snapshot, request, size)]
     for size, (cpu_type, memory) in product(sizes, dict.fromkeys(shapes)):
-        if not _has_quota(snapshot, request, size):
-            break
         devices = [build_unscheduled_device(slot, cpu_type, memory // size) for slot in range(size)]
         with suppress(EnsembleError):
             return plan_on_devices(request, devices, {}, snapshot.solve)
     return None
+
+
+def _list_sizes(state: EnsembleState) -> list[int]:
+    """Return the numbers of devices to try: as many as the ensemble's pods have, and then as few as possible.
+
+    An autoscaler adds a node for the size of the pod, so a smaller replica might never grow again.
+    """
+    demand = state.request.demand
+    device_sets = [replica.devices for replica in state.request.holdings.replicas.values()]
+    device_sets += [placed.devices for placed in state.placed.values()]
+    present = max(map(len, filter(is_unpinned, device_sets)), default=0)
+    usual = [present] if demand.min_devices <= present <= demand.max_devices else []
+    return [*usual, *doubling_sizes(demand.max_devices, demand.min_devices)]
 
 
 def _has_quota(snapshot: Snapshot, request: DeviceRequest, devices: int) -> bool:
