@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from support.releases import extract_release
+from support.releases import PREVIOUS_RELEASE, extract_release
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import ENSEMBLES, Operator, Space, ensemble, is_ready, tree_ensemble
@@ -169,6 +169,27 @@ def test_upgrade_and_downgrade_keep_all_endpoints(
     assert count_fewest_endpoints(recording, "two") == [2]
     # No pod was relabeled, so the order in which the EndpointSlice controller sees the changes cannot matter.
     assert {pod["metadata"]["uid"]: pod["metadata"]["labels"] for pod in space.items("pods")} == labels
+
+
+def test_upgrade_from_the_previous_release_keeps_cpu_pods(
+    space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """New pods get an annotation and a node affinity that these lack."""
+    previous = sources(PREVIOUS_RELEASE)
+    space.profiles("a", "b", device_type="cpu-1", memory_mib=100)
+    pods: set[str] = set()
+    with running(space, previous, previous / "crds", monkeypatch):
+        for name, replicas in (("one", 1), ("two", 2)):
+            body = ensemble(name, space.namespace, devices={"kinds": ["CPU"]}, replicas=replicas)
+            for member in body["spec"]["members"]:
+                del member["deviceKinds"]
+            space.plane.admin.apply(body)
+            pods |= wait_for_ready_pods(space, name, replicas)
+
+    for version in (ROOT, previous):
+        with running(space, version, version / "crds", monkeypatch):
+            assert {pod["metadata"]["uid"] for pod in space.pods()} == pods
+            assert len(space.items("pods")) == len(pods)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from typing import Any
 from threadpoolctl import threadpool_limits
 
 from support.fleet.cluster import Fleet, simulate_fleet
+from support.fleet.differential import compare_with_deployment
 from support.fleet.facts import list_pod_slots
 from support.fleet.hardware import A100, GPU_TYPES, L4, LARGE, SMALL, T4, Failure, Machine, Model
 from support.fleet.invariants import InvariantError, Invariants
@@ -285,7 +286,11 @@ class _ErrorLog(logging.Handler):
 
 
 def simulate(
-    seed: int, log: Callable[[str], None] = lambda line: None, *, is_ordinary: bool = False
+    seed: int,
+    log: Callable[[str], None] = lambda line: None,
+    *,
+    is_ordinary: bool = False,
+    is_differential: bool = False,
 ) -> list[InvariantError]:
     """Run the history of a seed, and return its violations."""
     errors = _ErrorLog()
@@ -293,6 +298,8 @@ def simulate(
     operator_logger.addHandler(errors)
     try:
         with simulate_fleet() as fleet:
+            if is_differential:
+                return compare_with_deployment(fleet, seed, log) + errors.violations
             history = OrdinaryHistory if is_ordinary else History
             return history(fleet, seed, log).run() + errors.violations
     finally:
@@ -306,6 +313,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="stop after this time")
     parser.add_argument("--verbose", action="store_true", help="print the steps and the operator's log")
     parser.add_argument("--ordinary", action="store_true", help="simulate small nodes, quotas and mistaken edits")
+    parser.add_argument("--differential", action="store_true", help="compare a CPU ensemble with a Deployment")
     options = parser.parse_args()
     threadpool_limits(1)  # as in the operator; on a busy machine, BLAS threads make planning many times slower
     if options.verbose:
@@ -316,7 +324,8 @@ def main() -> int:
     count = 0
     while count < options.seeds and time.monotonic() < deadline:
         seed = options.first_seed + count
-        violations = simulate(seed, print if options.verbose else lambda line: None, is_ordinary=options.ordinary)
+        log = print if options.verbose else lambda line: None
+        violations = simulate(seed, log, is_ordinary=options.ordinary, is_differential=options.differential)
         for violation in {violation.invariant: violation for violation in reversed(violations)}.values():
             failures[violation.invariant] += 1
             print(f"seed {seed}: {violation}", flush=True)

@@ -19,6 +19,9 @@ SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 20), *SEEDS_THAT_FOUND_FAULTS})
 RELEASE_WITH_FINDINGS = "5f9acb54"
 RELEASE_THAT_DID_HARM = "f7ceee30"
 RELEASE_WORSE_THAN_A_DEPLOYMENT = "91e13555"
+RELEASE_THAT_PREDICTED_CPU_PLACEMENT = "72232c88"
+DIFFERENTIAL_SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 10), 28, 37, 52, 61, 100, 105, 435, 577})
+"""Those beyond the first ten have found faults."""
 PREEMPTION_HISTORY = """
 from support.fleet.cluster import simulate_fleet
 from support.fleet.hardware import A100
@@ -67,6 +70,35 @@ def test_invariants_of_an_ordinary_cluster_fire_on_an_earlier_release(tmp_path):
     run = run_with_earlier_release(tmp_path, "-m", "support.fleet.ordinary", release=RELEASE_WORSE_THAN_A_DEPLOYMENT)
 
     assert run.stdout.splitlines() == list(FIXED_HISTORIES), run.stdout + run.stderr
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("seed", DIFFERENTIAL_SEEDS)
+def test_cpu_ensemble_is_no_worse_than_a_deployment(seed):
+    assert simulate(seed, is_differential=True) == []
+
+
+@pytest.mark.lengthy
+def test_comparison_with_a_deployment_fails_on_an_earlier_release(tmp_path):
+    arguments = (
+        "-m",
+        "support.fleet.simulation",
+        "--differential",
+        "--first-seed",
+        "7",
+        "--seeds",
+        "6",
+        "--seconds",
+        "3600",
+    )
+
+    run = run_with_earlier_release(tmp_path, *arguments, release=RELEASE_THAT_PREDICTED_CPU_PLACEMENT)
+
+    assert set(re.findall(r"^seed \d+: ([^:]+):", run.stdout, re.MULTILINE)) >= {
+        "less available than a Deployment",
+        "less updated than a Deployment",
+        "more nodes than a Deployment",
+    }, run.stdout + run.stderr
 
 
 @pytest.mark.slow

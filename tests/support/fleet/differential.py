@@ -1,0 +1,262 @@
+"""Gives one random history to an ensemble on CPUs and to a Deployment of the same pod, each in a cluster of its own.
+
+Each step sets up obstacles, makes one change, and waits for the result. It then removes the obstacles, and undoes an
+edit that has not completed on both sides, so that the next step begins with equal specs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+
+from support.fleet.cluster import Fleet
+from support.fleet.deployment import Deployment
+from support.fleet.hardware import Model
+from support.fleet.invariants import InvariantError
+from support.fleet.managed import ManagedCluster
+from support.fleet.nodes import MISTYPED_IMAGE, get_amount
+from support.sample_objects import Body
+from support.simulated_cluster import get_image
+from support.testbed.scale_down import CLUSTER_AUTOSCALER, KARPENTER, ScaleDownRules
+
+NAME = "model"
+_STEPS = 4
+_ROUND_SECONDS = 10
+_MAX_ROUNDS = 300
+_STUCK_ROUNDS = 100
+"""The rounds without any change of a pod after which a side is stuck. They exceed the progress deadline."""
+_ROLLOUTS = (
+    {},
+    {},
+    {"maxUnavailable": 0},
+    {"maxUnavailable": 1},
+    {"maxSurge": 1, "maxUnavailable": 0},
+    {"maxSurge": 1, "maxUnavailable": 1},
+    {"maxSurge": 0, "maxUnavailable": 1},
+    {"strategy": "Recreate"},
+)
+_LARGE_MEMORY = "20Gi"
+"""Only the larger kind of node has this."""
+
+
+@dataclass(frozen=True)
+class Spec:
+    replicas: int
+    image: str = "runtime:0"
+    memory: str | None = None
+
+
+@dataclass(frozen=True)
+class Setting:
+    """What stays the same throughout a history."""
+
+    rules: ScaleDownRules | None
+    node_seconds: int
+    node_cores: int
+    pod_cores: int
+    rollout: Body
+
+
+@dataclass(frozen=True)
+class Step:
+    change: str
+    spec: Spec
+    are_nodes_full: bool
+    limit: str | None
+    """The quota or the queue that leaves capacity for only `spare_pods`."""
+    spare_pods: int
+    download_seconds: int
+    restart_round: int
+    """The round in which the operator restarts."""
+
+
+@dataclass(frozen=True)
+class Result:
+    has_gap: bool
+    endpoints: int
+    is_updated: bool
+
+
+class _Side:
+    """A cluster with one workload."""
+
+    def __init__(self, fleet: Fleet, setting: Setting) -> None:
+        self.fleet = fleet
+        self.setting = setting
+        self.cluster = ManagedCluster(fleet, setting.node_cores, setting.rules, setting.node_seconds)
+        for _ in range(1 if setting.rules else math.ceil(4 / (setting.node_cores // setting.pod_cores))):
+            self.cluster.add_node()
+
+    def apply(self, spec: Spec) -> None:
+        raise NotImplementedError
+
+    def list_endpoints(self) -> list[Body]:
+        raise NotImplementedError
+
+    def run_round(self, *, restarts: bool) -> None:
+        raise NotImplementedError
+
+    def take(self, step: Step) -> Result:
+        """Set up the obstacles of a step, and make its change."""
+        self.cluster.may_scale_down = False
+        self.cluster.download_seconds = step.download_seconds
+        if step.are_nodes_full:
+            self.cluster.fill_nodes()
+        millis = self.fleet.sum_requests(NAME, "cpu") + 1000 * self.setting.pod_cores * step.spare_pods
+        if step.limit == "quota":
+            self.fleet.set_host_quota(NAME, cpu=millis)
+        elif step.limit == "queue":
+            self.cluster.queue_millis = millis
+
+        oldest = self.list_endpoints()[0]
+        if step.change == "evict":
+            self.cluster.evict(oldest)
+        elif step.change == "drain":
+            self.cluster.drain(oldest["spec"]["nodeName"])
+        else:
+            self.apply(step.spec)
+        return self._wait(step.spec, step.restart_round)
+
+    def recover(self, spec: Spec) -> Result:
+        """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec."""
+        self.cluster.remove_other_teams()
+        self.cluster.download_seconds = 0
+        self.cluster.queue_millis = math.inf
+        self.fleet.set_host_quota(NAME, cpu=1_000_000)
+        self.apply(spec)
+        first = self._wait(spec)
+        self.cluster.may_scale_down = True
+        second = self._wait(spec)
+        return replace(second, has_gap=first.has_gap or second.has_gap)
+
+    def _wait(self, spec: Spec, restart_round: int | None = None) -> Result:
+        has_gap = False
+        quiet_rounds = 0
+        for number in range(_MAX_ROUNDS):
+            before = self.fleet.api.list_objects("Pod")
+            self.run_round(restarts=number == restart_round)
+            has_gap |= not self.list_endpoints()
+            quiet_rounds = quiet_rounds + 1 if self.fleet.api.list_objects("Pod") == before else 0
+            is_done = quiet_rounds >= 2 and self._is_updated(spec) and self.cluster.is_at_rest
+            if is_done or (quiet_rounds >= _STUCK_ROUNDS and self.cluster.is_at_rest):
+                break
+        return Result(has_gap, len(self.list_endpoints()), self._is_updated(spec))
+
+    def _is_updated(self, spec: Spec) -> bool:
+        pods = self.fleet.api.list_objects("Pod", NAME)
+        if not len(pods) == len(self.list_endpoints()) == spec.replicas:
+            return False
+        versions = {(get_image(pod), get_amount(pod, "memory") == 20 * 2**30) for pod in pods}
+        return versions == {(spec.image, spec.memory is not None)}
+
+
+class _EnsembleSide(_Side):
+    def __init__(self, fleet: Fleet, setting: Setting) -> None:
+        super().__init__(fleet, setting)
+        models = [Model(f"fold-{index}", 100) for index in range(setting.pod_cores)]
+        for model in models:
+            fleet.add_profile(NAME, model, "cpu-1", 50)
+        fleet.add_ensemble(NAME, *models, profiled=(), devices={"kinds": ["CPU"]}, rollout=setting.rollout)
+
+    def apply(self, spec: Spec) -> None:
+        resources = spec.memory and {"requests": {"memory": spec.memory}}
+        self.fleet.edit(NAME, replicas=spec.replicas, placement={"image": spec.image, "resources": resources})
+
+    def list_endpoints(self) -> list[Body]:
+        return self.fleet.list_endpoints(NAME)
+
+    def run_round(self, *, restarts: bool) -> None:
+        if restarts:
+            self.fleet.restart_operator()
+        self.fleet.run(_ROUND_SECONDS, _ROUND_SECONDS)
+
+
+class _DeploymentSide(_Side):
+    def __init__(self, fleet: Fleet, setting: Setting, pod: Body) -> None:
+        super().__init__(fleet, setting)
+        self._deployment = Deployment(fleet, NAME, pod, setting.rollout)
+
+    def apply(self, spec: Spec) -> None:
+        self._deployment.apply(spec.replicas, spec.image, spec.memory)
+
+    def list_endpoints(self) -> list[Body]:
+        return self._deployment.list_endpoints()
+
+    def run_round(self, *, restarts: bool) -> None:
+        self._deployment.step()
+        self.fleet.nodes.step()
+        self.fleet.api.seconds += _ROUND_SECONDS
+        self.cluster.step()
+
+
+def _draw_setting(draw: random.Random) -> Setting:
+    # A node above the autoscaler's threshold holds as many pods as fit, so the order of placement decides no count.
+    node_cores, pod_cores = draw.choice(((1, 1), (2, 1), (2, 2), (4, 2), (16, 2)))
+    rules = draw.choice((None, CLUSTER_AUTOSCALER, CLUSTER_AUTOSCALER, KARPENTER))
+    return Setting(rules, draw.choice((90, 200)), node_cores, pod_cores, draw.choice(_ROLLOUTS))
+
+
+def _draw_step(draw: random.Random, spec: Spec, number: int) -> Step:
+    edits = {
+        "image": replace(spec, image=f"runtime:{number}"),
+        "wrong image": replace(spec, image=f"{MISTYPED_IMAGE}:{number}"),
+        "memory": replace(spec, memory=None if spec.memory else _LARGE_MEMORY),
+        "scale": replace(spec, replicas=draw.randint(1, 4)),
+    }
+    change = draw.choice((*edits, "image", "image", "evict", "drain"))
+    return Step(
+        change=change,
+        spec=edits.get(change, spec),
+        are_nodes_full=draw.random() < 0.6,
+        limit=draw.choice((None, None, "quota", "queue")),
+        spare_pods=draw.randint(0, 1),
+        download_seconds=draw.choice((0, 90)),
+        restart_round=draw.randrange(80),
+    )
+
+
+def _compare(ours: Result, theirs: Result, *, may_trade_gap: bool) -> Iterator[str]:
+    """Yield the invariants that the ensemble violates."""
+    has_gained_update = may_trade_gap and ours.is_updated and not theirs.is_updated
+    if ours.has_gap and not theirs.has_gap and not has_gained_update:
+        yield "less available than a Deployment"
+    if ours.endpoints < theirs.endpoints:
+        yield "fewer endpoints than a Deployment"
+    if theirs.is_updated and not ours.is_updated:
+        yield "less updated than a Deployment"
+
+
+def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None]) -> list[InvariantError]:
+    """Run the history of a seed, and return the violations of its first step that has any."""
+    draw = random.Random(seed)
+    setting = _draw_setting(draw)
+    spec = Spec(draw.choice((1, 1, 2, 4)))
+    log(f"{setting}, {spec}")
+    ours = _EnsembleSide(fleet, setting)
+    ours.recover(spec)
+    with asyncio.Runner() as runner:
+        theirs = _DeploymentSide(Fleet(runner), setting, ours.list_endpoints()[0])
+    assert theirs.recover(spec).is_updated
+
+    for number in range(1, _STEPS + 1):
+        step = _draw_step(draw, spec, number)
+        log(f"{fleet.api.seconds:6g} s: {step}")
+        results = ours.take(step), theirs.take(step)
+        # Unless the spec has `maxUnavailable`, an update that cannot surge stops a replica, and a Deployment hangs.
+        violated = list(_compare(*results, may_trade_gap="maxUnavailable" not in setting.rollout))
+        if all(result.is_updated for result in results):
+            spec = step.spec
+        log(f"{fleet.api.seconds:6g} s: {results}")
+        recovered = ours.recover(spec), theirs.recover(spec)
+        has_undone_update = results[0].is_updated and not results[1].is_updated
+        violated += _compare(*recovered, may_trade_gap=False) if not has_undone_update else ()
+        nodes = len(ours.fleet.nodes.machines), len(theirs.fleet.nodes.machines)
+        log(f"{fleet.api.seconds:6g} s: {recovered}, with {nodes} nodes")
+        if nodes[0] > nodes[1]:
+            violated.append("more nodes than a Deployment")
+        if violated:
+            return [InvariantError(invariant, f"in step {number}, {step}") for invariant in violated]
+    return []

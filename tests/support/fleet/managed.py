@@ -1,0 +1,165 @@
+"""What a managed cluster adds to a fleet: a node autoscaler, a queue, the Eviction API and slow downloads."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import dataclass
+
+from support.fleet.cluster import Fleet
+from support.fleet.nodes import get_amount, is_pinned
+from support.sample_objects import Body
+from support.simulated_cluster import is_available, is_live
+from support.testbed.scale_down import ScaleDownRules
+
+NODE_MIB = (16 * 1024, 128 * 1024)
+"""The memory of the autoscaler's two kinds of nodes. It adds the first that fits a pod."""
+_UNNEEDED_SECONDS = 60
+_DRAIN_SECONDS = 1500
+"""The timeout of a drain. It outlasts the progress deadline, for which a budget may wait for a replacement."""
+_PLATFORM = {"kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64"}
+
+
+@dataclass
+class _Drain:
+    node: str
+    starts: float
+    ends: float
+
+
+def _is_unschedulable(pod: Body) -> bool:
+    return any(one.get("reason") == "Unschedulable" for one in pod.get("status", {}).get("conditions", ()))
+
+
+class ManagedCluster:
+    """Acts after each round of a fleet, whose nodes all have the same number of cores."""
+
+    def __init__(self, fleet: Fleet, cores: int, rules: ScaleDownRules | None, node_seconds: float = 90) -> None:
+        """Without `rules`, the cluster has no autoscaler. With them, a new node takes `node_seconds`."""
+        self.fleet = fleet
+        self.download_seconds = 0.0
+        self.queue_millis = math.inf
+        """The quota of a queue such as Kueue, which gates the pods beyond it."""
+        self.may_scale_down = True
+        self._cores = cores
+        self._rules = rules
+        self._node_seconds = node_seconds
+        self._numbers = itertools.count()
+        self._orders: dict[str, tuple[float, int]] = {}
+        """By the UID of a pod, when its node joins, and the node's memory."""
+        self._admitted: set[str] = set()
+        self._drain: _Drain | None = None
+        self._changed_at = 0.0
+        self._bind = fleet.nodes.schedule
+        fleet.nodes.schedule = self._schedule
+        fleet.after_round = self.step
+
+    @property
+    def is_at_rest(self) -> bool:
+        return not self._orders and self._drain is None and self._choose_unneeded_node() is None
+
+    def add_node(self, memory_mib: int = NODE_MIB[0]) -> None:
+        labels = _PLATFORM | (self._rules.node_labels if self._rules else {})
+        self.fleet.add_node(f"node-{next(self._numbers)}", cores=self._cores, memory_mib=memory_mib, labels=labels)
+        self._changed_at = self.fleet.api.seconds
+
+    def fill_nodes(self) -> None:
+        """Give all free cores to another team's pods."""
+        for name in self.fleet.nodes.machines:
+            if free := 1000 * self._cores - sum(get_amount(pod, "cpu") for pod in self._list_pods_on(name)):
+                self.fleet.add_foreign_pod(name, gpus=0, cores=free / 1000)
+
+    def remove_other_teams(self) -> None:
+        for pod in self.fleet.api.list_objects("Pod", "batch"):
+            self.fleet.nodes.remove_pod(pod)
+
+    def has_budget(self, pod: Body) -> bool:
+        """Return whether the PodDisruptionBudgets allow the eviction of a pod."""
+        namespace = pod["metadata"]["namespace"]
+        ready = list(filter(is_available, self.fleet.api.list_objects("Pod", namespace)))
+        for budget in self.fleet.api.list_objects("PodDisruptionBudget", namespace):
+            selector = budget["spec"]["selector"]["matchLabels"].items()
+            selected = [other for other in ready if selector <= other["metadata"]["labels"].items()]
+            if pod in selected and len(selected) <= budget["spec"]["minAvailable"]:
+                return False
+        return True
+
+    def evict(self, pod: Body) -> None:
+        if is_live(pod) and self.has_budget(pod):
+            self.fleet.api.terminate(pod)
+
+    def drain(self, node: str) -> None:
+        """Begin to drain a node as kubectl does, which evicts right after it cordons. The node then returns."""
+        self.fleet.cordon(node)
+        self._drain = _Drain(node, self.fleet.api.seconds, self.fleet.api.seconds + _DRAIN_SECONDS)
+        self._continue_drain(self._drain)
+
+    def step(self) -> None:
+        if self._rules is not None:
+            self._scale_up()
+        if self._drain is not None:
+            self._continue_drain(self._drain)
+        elif self.fleet.api.seconds >= self._changed_at + _UNNEEDED_SECONDS:
+            self._scale_down()
+
+    def _list_pods_on(self, node: str) -> list[Body]:
+        return [pod for pod in self.fleet.api.list_objects("Pod") if pod["spec"].get("nodeName") == node]
+
+    def _schedule(self, pod: Body) -> None:
+        if not self._admit(pod):
+            gated = {"type": "PodScheduled", "status": "False", "reason": "SchedulingGated"}
+            self.fleet.api.update(pod, {"status": {"phase": "Pending", "conditions": [gated]}})
+            return
+        self._bind(pod)
+        if container := self.fleet.nodes.containers.get(pod["metadata"]["uid"]):
+            container.due += self.download_seconds
+
+    def _admit(self, pod: Body) -> bool:
+        uid = pod["metadata"]["uid"]
+        namespace = pod["metadata"]["namespace"]
+        pods = self.fleet.api.list_objects("Pod", namespace)
+        used = sum(get_amount(other, "cpu") for other in pods if other["metadata"]["uid"] in self._admitted)
+        if namespace == "batch" or used + get_amount(pod, "cpu") <= self.queue_millis:
+            self._admitted.add(uid)
+        return uid in self._admitted
+
+    def _scale_up(self) -> None:
+        now = self.fleet.api.seconds
+        for pod in self.fleet.api.list_objects("Pod"):
+            sizes = [size for size in NODE_MIB if get_amount(pod, "memory") <= size * 2**20]
+            if sizes and _is_unschedulable(pod) and is_live(pod) and not is_pinned(pod):
+                self._orders.setdefault(pod["metadata"]["uid"], (now + self._node_seconds, sizes[0]))
+        for uid, (due, size) in list(self._orders.items()):
+            if due <= now:
+                del self._orders[uid]
+                self.add_node(size)
+
+    def _choose_unneeded_node(self) -> str | None:
+        if self._rules is None or not self.may_scale_down:
+            return None
+        api = self.fleet.api
+        return self._rules.choose_node(api.list_objects("Node"), api.list_objects("Pod"), self.has_budget)
+
+    def _scale_down(self) -> None:
+        node = None if self._orders else self._choose_unneeded_node()
+        if node is None:
+            return
+        taint = {"key": self._rules.taint, "effect": "NoSchedule"}
+        self.fleet.api.update(self.fleet.api.objects["Node", "", node], {"spec": {"taints": [taint]}})
+        starts = self.fleet.api.seconds + self._rules.delay_seconds
+        self._drain = _Drain(node, starts, starts + self._rules.eviction_seconds)
+        self._continue_drain(self._drain)
+
+    def _continue_drain(self, drain: _Drain) -> None:
+        now = self.fleet.api.seconds
+        pods = [pod for pod in self._list_pods_on(drain.node) if pod["metadata"]["namespace"] != "batch"]
+        if pods and now < drain.ends:
+            for pod in pods if now >= drain.starts else ():
+                self.evict(pod)
+            return
+        if pods or self.fleet.nodes.machines[drain.node].is_cordoned:
+            self.fleet.cordon(drain.node, is_cordoned=False)  # this also removes the taint
+        else:
+            self.fleet.remove_node(drain.node)
+        self._drain = None
+        self._changed_at = now
