@@ -35,6 +35,8 @@ class Progress:
     """The names of the pods whose next attempt is to prefer another node."""
     is_final: bool = False
     """Whether a new revision has no time left for such an attempt."""
+    waiting_since: float = 0.0
+    """See `RolloutState.waiting_since`."""
 
 
 def describe_unready(pod: ManagedPod) -> str:
