@@ -47,7 +47,7 @@ class HostPool:
 
     @contextmanager
     def import_meanwhile(self, libraries: Libraries) -> Iterator[None]:
-        """Let the host of an isolated subcommand in this block import the libraries of later ones while it runs."""
+        """Let the host of a subcommand without libraries in this block import those of later ones while it runs."""
         with self._lock:
             is_useful = bool(self._blocks) and not any(host.libraries.modules for host in self._hosts)
             self._upcoming = libraries if is_useful else None
@@ -65,7 +65,7 @@ class HostPool:
             if host is None:
                 host = Host(interpreter)
                 self._hosts.append(host)
-            if needed.is_isolated and self._upcoming is not None:
+            if not needed.modules and self._upcoming is not None:
                 needed = self._upcoming
                 request = replace(request, forks_first=True)
             if self._needs_sklearn and not host.libraries.hidden:

@@ -59,7 +59,7 @@ from ensemblectl.local.profiling import Profiler
 from ensemblectl.local.shared_weights import may_share_layers
 from ensemblectl.local.training.selection import warn_about_versions
 from ensemblectl.local.transform_profiling import load_transform_profile
-from ensemblectl.local.unprofiled_plans import build_nominal_profiles, can_start_unprofiled
+from ensemblectl.local.unprofiled_plans import build_nominal_profiles, may_run_in_place
 from ensemblectl.manifest_file import read_manifest, read_profiles
 from ensemblectl.messages import note, progress
 
@@ -181,14 +181,16 @@ def prepare_planning(
     row_bytes = spec.row_bytes
     documents = (*manifest.profiles, *(p for path in profile_files for p in read_profiles(path)))
     stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
-    spec, devices = restrict_to_working_gpus(spec, _list_devices(manifest))
+    may_skip_profiles = quick and not shows_plan and data is None and not documents and may_run_in_place(spec)
+    with HOSTS.import_meanwhile(find_libraries(SERVE, spec)) if may_skip_profiles else nullcontext():
+        spec, devices = restrict_to_working_gpus(spec, _list_devices(manifest))
     devices = select_usable_devices(spec, devices)
     spec, digests = resolve_digests(spec)
     physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
     spec = apply_length_limits(spec, digests, physical)
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
-    may_skip_profiles = quick and not shows_plan and data is None and not documents
-    if may_skip_profiles and can_start_unprofiled(spec, devices) and not _has_transform_profile(spec):
+    has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
+    if may_skip_profiles and has_only_cpus and not _has_transform_profile(spec):
         nominal = build_nominal_profiles(spec, digests, devices)
         may_share = any(has_sharing_candidates(spec, member) for member in spec.members)
         return PlanningInput(ensemble, digests, devices, nominal, row_bytes, may_share, count_local_cores())

@@ -15,7 +15,6 @@ from ensemble_operator.manifests.planning_problem import list_required_profiles
 from ensemble_operator.manifests.transforms import allows_in_place, get_transform_key
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import ProfileTable, build_table
-from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.transforms.spec import find_functions_options
 
 _NOMINAL_SECONDS = 1.0
@@ -23,13 +22,12 @@ _UNMEASURED = TransformFacts("its plan needs no profile", rows=None)
 """Without `rows`, the server reports no predicted rate."""
 
 
-def can_start_unprofiled(spec: EnsembleSpec, devices: Sequence[Device]) -> bool:
-    """Return whether an ensemble is a `predict` that may run in place on all of these devices."""
+def may_run_in_place(spec: EnsembleSpec) -> bool:
+    """Return whether an ensemble is a `predict` that runs in place on all cores of a machine without GPUs."""
     options = find_functions_options(spec)
     if options is None or not options.predict or not allows_in_place(spec):
         return False
-    uses_all_devices = spec.objective.goal is Goal.THROUGHPUT and spec.objective.rate is None
-    return uses_all_devices and all(device.kind is DeviceKind.CPU for device in devices)
+    return spec.objective.goal is Goal.THROUGHPUT and spec.objective.rate is None
 
 
 def build_nominal_profiles(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> ProfileTable:

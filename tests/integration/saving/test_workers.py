@@ -201,7 +201,7 @@ def test_engine_with_threads_computes_in_forked_workers(tmp_path):
         return float(outputs["m"][0, 0])
 
     records = [{"x": x + 0.5} for x in range(24)]
-    settings = {"spec": {"members": [{"name": "m", "engines": {"pin": ["openvino"]}}]}}
+    settings = {"spec": {"members": [{"name": "m", "engines": {"pin": ["onnx.cpu.openvino"]}}]}}
     options = {"data": records[:3], "verify": False, "manifest": settings}
     report = ensemblectl.save(tmp_path / "saved", {"m": (network, to_row)}, combine, **options)
 
@@ -209,4 +209,4 @@ def test_engine_with_threads_computes_in_forked_workers(tmp_path):
     with serve(report.manifest) as (url, _):
         wait_for_engines(url)
         assert predict_concurrently(url, records) == allow_rounding(expected)
-        assert 'engine="openvino"' in requests.get(f"{url}/metrics", timeout=60).text
+        assert 'engine="onnx.cpu.openvino"' in requests.get(f"{url}/metrics", timeout=60).text

@@ -12,7 +12,7 @@ from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DE
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.spec import runs_records
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
-from ensemble_runtime.devices.resources import core_quota
+from ensemble_runtime.devices.resources import core_quota, trim_heap
 from ensemble_runtime.devices.threads import limit_threads
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -88,6 +88,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     if not names:
         return program
     instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
+    trim_heap()  # the engines that were only tried
     return Program(version, program.chain, {name: instance.model(cells[name]) for name in names})
 
 
