@@ -179,21 +179,13 @@ def prepare_planning(
     spec = manifest.ensemble.spec
     warn_about_spec(spec)
     row_bytes = spec.row_bytes
-    documents = (*manifest.profiles, *(p for path in profile_files for p in read_profiles(path)))
-    stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
-    may_skip_profiles = quick and not shows_plan and data is None and not documents and may_run_in_place(spec)
-    with HOSTS.import_meanwhile(find_libraries(SERVE, spec)) if may_skip_profiles else nullcontext():
-        spec, devices = restrict_to_working_gpus(spec, _list_devices(manifest))
-    devices = select_usable_devices(spec, devices)
-    spec, digests = resolve_digests(spec)
-    physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
-    spec = apply_length_limits(spec, digests, physical)
-    ensemble = manifest.ensemble.model_copy(update={"spec": spec})
-    has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
-    if may_skip_profiles and has_only_cpus and not _has_transform_profile(spec):
-        nominal = build_nominal_profiles(spec, digests, devices)
-        may_share = any(has_sharing_candidates(spec, member) for member in spec.members)
-        return PlanningInput(ensemble, digests, devices, nominal, row_bytes, may_share, count_local_cores())
+    stated = _read_stated_profiles(manifest, profile_files)
+    needs_profiles = shows_plan or data is not None or bool(stated.profiles)
+    may_skip_profiles = quick and not needs_profiles and may_run_in_place(spec)
+    ensemble, digests, devices = _resolve_ensemble(manifest, preloads=may_skip_profiles)
+    spec = ensemble.spec
+    if may_skip_profiles and _can_use_nominal_profiles(spec, devices):
+        return _prepare_unprofiled(ensemble, digests, devices, row_bytes)
     sample = read_sample(ensemble, data) if data else None
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
@@ -207,8 +199,43 @@ def prepare_planning(
     return profile_on(devices)
 
 
-def _has_transform_profile(spec: EnsembleSpec) -> bool:
-    return find_transform_profile(spec, _profile_store(spec).load([get_transform_key(spec)])) is not None
+def _read_stated_profiles(manifest: Manifest, files: Sequence[Path]) -> ProfileTable:
+    documents = list(manifest.profiles)
+    for path in files:
+        documents += read_profiles(path)
+    row_bytes = manifest.ensemble.spec.row_bytes
+    return parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
+
+
+def _resolve_ensemble(
+    manifest: Manifest, *, preloads: bool
+) -> tuple[InferenceEnsemble, dict[str, str], tuple[Device, ...]]:
+    """Return the ensemble, its digests and its devices. With `preloads`, the server's imports begin meanwhile."""
+    spec = manifest.ensemble.spec
+    with HOSTS.import_meanwhile(find_libraries(SERVE, spec)) if preloads else nullcontext():
+        spec, devices = restrict_to_working_gpus(spec, _list_devices(manifest))
+    devices = select_usable_devices(spec, devices)
+    spec, digests = resolve_digests(spec)
+    physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
+    spec = apply_length_limits(spec, digests, physical)
+    return manifest.ensemble.model_copy(update={"spec": spec}), digests, devices
+
+
+def _can_use_nominal_profiles(spec: EnsembleSpec, devices: Sequence[Device]) -> bool:
+    has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
+    cached = _profile_store(spec).load([get_transform_key(spec)])
+    return has_only_cpus and find_transform_profile(spec, cached) is None
+
+
+def _prepare_unprofiled(
+    ensemble: InferenceEnsemble, digests: dict[str, str], devices: tuple[Device, ...], row_bytes: int
+) -> PlanningInput:
+    spec = ensemble.spec
+    nominal = build_nominal_profiles(spec, digests, devices)
+    may_share = any(has_sharing_candidates(spec, member) for member in spec.members)
+    return PlanningInput(
+        ensemble, digests, devices, nominal, row_bytes, is_provisional=may_share, local_cores=count_local_cores()
+    )
 
 
 def _import_member_libraries(spec: EnsembleSpec, devices: Sequence[Device]) -> AbstractContextManager[None]:

@@ -130,7 +130,7 @@ def _list_modules_with_mode(reachable: Reachable) -> list[Any]:
 
 
 def _list_weights(reachable: Reachable) -> list[Any]:
-    derived = set()
+    derived: set[int] = set()
     for module in reachable.modules:
         derived.update(id(vars(module)[name]) for name in _list_derived(module))
     tensors = filter(_is_plain, reachable.tensors)
