@@ -19,6 +19,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
 import ensemblectl
+from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_runtime.config import Listen
 from ensemblectl.local.planning import find_best_plans, prepare_planning
 from ensemblectl.local.profile_store import get_default_root
@@ -210,3 +211,14 @@ def test_engine_with_threads_computes_in_forked_workers(tmp_path):
         wait_for_engines(url)
         assert predict_concurrently(url, records) == allow_rounding(expected)
         assert 'engine="onnx.cpu.openvino"' in requests.get(f"{url}/metrics", timeout=60).text
+
+
+@pytest.mark.parametrize(("release", "is_in_place"), [(8, False), (9, True)])
+def test_only_a_runtime_that_can_run_in_place_gets_such_a_plan(tmp_path, release, is_in_place):
+    model, predict = make_service()
+    manifest = save(tmp_path, {"m": model}, predict, [{"x": 0.5}, {"x": 1.5}])
+    prepared = prepare_planning(manifest, (), quick=True, shows_plan=False)
+
+    spec = prepared.ensemble.spec
+    problem = build_problem(spec, prepared.digests, prepared.devices, prepared.profiles, runtime_release=release)
+    assert find_best_plans(problem)[0].is_in_place is is_in_place
