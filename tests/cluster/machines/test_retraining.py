@@ -8,7 +8,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from sklearn.linear_model import LinearRegression
 
+import ensemblectl
 from ensemble_operator.manifests import labels
 from support.main_job import Workspace
 from support.retrained import Trainings, read_week, train_week
@@ -106,3 +108,39 @@ def test_week_with_new_words_passes_the_default_analysis_in_the_same_pod(
         rollout = messages.space.status("messages")["rollout"]
         assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
         assert list_containers(messages) == containers
+
+
+def save_regression(folder: Path, slope: float, records: list[dict[str, float]]) -> list[float]:
+    """Save a function that calls its model, and return its results."""
+    model = LinearRegression().fit([[0.0], [1.0]], [0.0, slope])
+
+    def predict(record):
+        return float(model.predict(np.array([[record["x"]]]))[0])
+
+    settings = {"spec": {"devices": {"kinds": ["CPU"], "max": 1}}}
+    ensemblectl.save(folder, {"m": model}, predict=predict, data=records, verify=False, manifest=settings)
+    return list(map(predict, records))
+
+
+@pytest.mark.usefixtures("custom_code")
+def test_function_runs_in_its_workers_and_is_retrained_in_the_same_pod(
+    cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
+) -> None:
+    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path / "slope")
+    records = [{"x": row + 0.5} for row in range(8)]
+    with Pushed(cluster, room, "slope", workspace) as ensemble:
+
+        def push(slope: float) -> Release:
+            expected = save_regression(workspace.folder, slope, records)
+            manifest = ensemble.push(bucket, "--image", images.RUNTIME)
+            return Release(manifest, lambda predictions: np.allclose(predictions, expected))
+
+        first, second = map(push, (1.0, 2.0))
+        ensemble.deploy(first, records)
+        containers = list_containers(ensemble)
+        configs = ensemble.space.items("configmaps", "slope")
+        assert any("inPlace" in text for config in configs for text in config["data"].values())
+
+        with ensemble.send_load(records, [first, second]):
+            ensemble.deploy(second, records)
+        assert list_containers(ensemble) == containers
