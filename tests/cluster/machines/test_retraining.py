@@ -117,7 +117,7 @@ def save_regression(folder: Path, slope: float, records: list[dict[str, float]])
     def predict(record):
         return float(model.predict(np.array([[record["x"]]]))[0])
 
-    settings = {"spec": {"devices": {"kinds": ["CPU"], "max": 1}}}
+    settings = {"spec": {"devices": {"kinds": ["CPU"], "max": 1}, "rollout": {"inPlace": True}}}
     ensemblectl.save(folder, {"m": model}, predict=predict, data=records, verify=False, manifest=settings)
     return list(map(predict, records))
 
