@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 _GATEWAY_EXIT_SECONDS = 2.0
 """A gateway that still runs this long after it closed a worker's connection is not exiting."""
 _GROUP_SHARE = 1 / 8
-"""Of the timeout. The code of a group may take that long, after which each of its records starts again alone."""
+"""The code of a group may take this share of the timeout, after which each of its records starts again alone."""
 
 
 def choose_min_backoff(status: int) -> float:

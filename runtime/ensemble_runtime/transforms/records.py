@@ -80,7 +80,7 @@ def are_equal_rows(rows: Tensors, others: Tensors) -> bool:
 
 
 class Place(Enum):
-    """Where a call within `predict` runs."""
+    """The place in which a call within `predict` runs."""
 
     MEMBER = auto()
     OWN_METHOD = auto()

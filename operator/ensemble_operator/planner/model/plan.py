@@ -82,7 +82,8 @@ class Plan:
         devices = self.devices
         has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
         has_one_pod = len(set(map(get_pod_group, devices))) == 1
-        return has_only_cpus and has_one_pod and all(all(row) for row in self.matrix if any(row))
+        used_rows = filter(any, self.matrix)
+        return has_only_cpus and has_one_pod and all(map(all, used_rows))
 
     @property
     def rows_per_item(self) -> float:

@@ -23,7 +23,7 @@ from ensemble_runtime.functions.predict.methods import get_own_attribute
 from ensemble_runtime.functions.predict.reachable import Reachable, list_code_names
 
 _COMPARED_BYTES = 256
-"""Of each array. A write through `tensor.data` or to NumPy changes no version, but nearly always these."""
+"""A write through `tensor.data` or to NumPy changes no version, but nearly always these first bytes of the array."""
 _TRAINING = "training"
 _IGNORED = object()
 

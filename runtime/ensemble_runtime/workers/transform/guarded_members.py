@@ -55,7 +55,7 @@ class MemberGuards:
 
 
 class GuardedMembers(Members):
-    """What the members of a serving worker have in common, wherever they compute."""
+    """The base class of a serving worker's members, wherever they compute."""
 
     def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
         self._guards = guards
