@@ -18,8 +18,6 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 UV_INSTALL := $(BIN)/uv pip install --python $(BIN)/python
 # Builds Kubernetes and the images where they are missing, then runs a command in Linux namespaces that isolate the test nodes.
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
-# A GPU machine may have torch installed, but no network access to create .venv.
-TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks tools charts
 REGISTRY ?= localhost
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
@@ -57,8 +55,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-integration test-compatibility test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-overhead bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
-	bench-gpu bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-overhead bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition \
+	bench-papers bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / && !/^bench-/ { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -206,7 +204,7 @@ lock: $(DEV_READY) ## Update the lock files of the images, tests and demo in req
 	$(LOCK_HERE) --extra dev $(CPU_BUILDS) -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
 	$(LOCK) requirements/release.in --constraint requirements/dev.lock -o requirements/release.lock
-	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock
+	$(COMPILE) --universal requirements/mosec.in --constraint requirements/dev.lock -o requirements/mosec.lock
 
 venv: $(DEV_READY) ## Create .venv and install the project with its tools
 
@@ -371,13 +369,9 @@ bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and 
 	$(BIN)/python -m benchmarks.partition.partition_mixed $(ARGS)
 	$(BIN)/python -m benchmarks.partition.partition_wide $(ARGS)
 
-bench-partition-gpu: $(GPU_READY) ## Recurrent models on a GPU and a core (needs a GPU; changes .venv as test-gpu does)
-	$(BIN)/python -m benchmarks.partition.partition_gpu $(ARGS)
-
-bench-gpu: ## Compare ensembles on a GPU with the same models without a server and in other servers, then the image and text workflows (ARGS=--small)
-	@$(TORCH_PYTHON) -c 'import importlib.util as u, sys; sys.exit(None if u.find_spec("torch") else "torch is missing: run make venv first")'
-	$(TORCH_PYTHON) -m benchmarks.gpu.gpu $(ARGS)
-	$(TORCH_PYTHON) -m benchmarks.gpu.gpu_workflows $(ARGS)
+bench-papers: | $(BIN)/uv ## Both papers' experiments on every visible GPU, in one report (ARGS=--rehearse needs no GPU)
+	$(BIN)/python -m benchmarks.papers.install --uv $(BIN)/uv $(ARGS)
+	build/papers/venv/bin/python -m benchmarks.papers.run $(ARGS)
 
 .PHONY: bench-cuda-provider
 bench-cuda-provider: $(DEV_READY) ## Engines, captures and memory of real architectures on ONNX Runtime's CUDA provider (needs no GPU)

@@ -1,1 +1,1 @@
-"""Ensembles on a GPU, beside its ceiling and other servers."""
+"""ONNX Runtime's CUDA provider over the stub driver."""

@@ -71,11 +71,17 @@ def publish(script: str, report: Report, *, file: Path | None) -> None:
 
 def record(script: str, report: Report, file: Path) -> None:
     """Write a report to a file, with the date and the commit. Targets are left out: only the terminal shows them."""
-    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    commit = subprocess.run(describe, cwd=RESULTS.parent, capture_output=True, text=True).stdout.strip() or "unknown"
-    origin = f"Measured on {datetime.now(UTC):%Y-%m-%d}, at commit {commit}."
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(f"# {Path(script).stem}\n\n{origin}\n\n{_rendered(script, without_verdicts(report))}")
+    file.write_text(f"# {Path(script).stem}\n\n{describe_origin()}\n\n{_rendered(script, without_verdicts(report))}")
+
+
+def describe_origin() -> str:
+    """Return a sentence with today's date and the commit."""
+    commit = ""
+    with suppress(FileNotFoundError):  # git is not installed
+        describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+        commit = subprocess.run(describe, cwd=RESULTS.parent, capture_output=True, text=True).stdout.strip()
+    return f"Measured on {datetime.now(UTC):%Y-%m-%d}, at commit {commit or 'unknown'}."
 
 
 def without_verdicts(report: Report) -> Report:

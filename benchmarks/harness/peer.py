@@ -20,7 +20,7 @@ from benchmarks.harness.load import Target
 from benchmarks.harness.servers import Server, free_port
 
 PROGRAM = Path(__file__).parent / "peer_mosec.py"
-LOCK = Path(__file__).parents[2] / "requirements" / "bench-gpu.lock"
+LOCK = Path(__file__).parents[2] / "requirements" / "mosec.lock"
 ONEDAL = ("scikit-learn-intelex==2026.2.0", "daal==2026.2.0", "tbb==2023.2.0")
 """The first of these packages contains daal4py."""
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}

@@ -1,21 +1,15 @@
-"""Ensembles on simulated devices: their plans, as `ensemblectl up` makes them, and clients for slow requests."""
+"""Ensembles on simulated devices, and their plans as `ensemblectl up` makes them."""
 
 from __future__ import annotations
 
 import hashlib
-import itertools
-import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import yaml
 
-from benchmarks.harness.load import Target
-from benchmarks.harness.servers import ask
-from benchmarks.harness.serving import PATIENCE
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.planner import Plan, make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
@@ -50,28 +44,6 @@ def plan_simulated(
         prepared = prepare_planning(manifest, [], data=data)
     plan = make_plan(prepared.problem)
     return plan, local_runtime_config(prepared, plan, Listen())
-
-
-def measure_request_rate(targets: Sequence[Target], clients: int, seconds: float, warm_up_seconds: float) -> float:
-    """Return the requests per second of clients that send the targets in turn, each with one request in flight.
-
-    A request counts with the part of its duration that is in the measured period, so a few long ones suffice.
-    """
-    start = time.monotonic() + warm_up_seconds
-    end = start + seconds
-
-    def run_client(_: int) -> float:
-        requests = 0.0
-        endless = itertools.cycle(targets)
-        while (sent := time.monotonic()) < end:
-            ask(next(endless), PATIENCE)
-            received = time.monotonic()
-            measured_seconds = max(0.0, min(received, end) - max(sent, start))
-            requests += measured_seconds / (received - sent)
-        return requests
-
-    with ThreadPoolExecutor(clients) as pool:
-        return sum(pool.map(run_client, range(clients))) / seconds
 
 
 def _hash_name(name: str) -> str:

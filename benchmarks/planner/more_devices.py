@@ -14,6 +14,7 @@ from functools import partial
 
 import numpy as np
 
+from benchmarks.harness.clients import measure_request_rate
 from benchmarks.harness.common import Effort, Report, main, progress, verdict
 from benchmarks.harness.load import Target, infer
 from benchmarks.harness.planned import fresh_profiles
@@ -23,7 +24,6 @@ from benchmarks.harness.simulation import (
     Document,
     declare_member,
     declare_profile,
-    measure_request_rate,
     plan_simulated,
 )
 from benchmarks.workloads.photos import encode_photo

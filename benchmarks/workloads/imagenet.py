@@ -15,11 +15,12 @@ from importlib.resources import files
 from pathlib import Path
 from typing import NamedTuple
 
+from benchmarks.harness.clients import measure_request_rate
 from benchmarks.harness.common import Effort, Report, main, verdict
 from benchmarks.harness.load import Target
 from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.serving import runtime
-from benchmarks.harness.simulation import NAME, declare_member, declare_profile, measure_request_rate, plan_simulated
+from benchmarks.harness.simulation import NAME, declare_member, declare_profile, plan_simulated
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import RuntimeConfig
 from ensemblectl.data.sample import SampleFile

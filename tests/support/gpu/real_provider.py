@@ -67,13 +67,14 @@ def provide_wheel(image: str = "full") -> Path:
     return folder
 
 
-def environment(folder: Path, image: str = "full") -> dict[str, str]:
+def environment(folder: Path, image: str = "full", wheel: Path | None = None) -> dict[str, str]:
     """Build the stubs in a folder, and return the variables that give any program one GPU with the real provider.
 
-    torch can use the GPU too, unless the image is `cuda12`: the tests have no torch for CUDA 12.
+    torch can use the GPU too, unless the image is `cuda12`: the tests have no torch for CUDA 12. `wheel` is the
+    folder of the image's onnxruntime-gpu, if that is installed already.
     """
     variables = stub_libraries.environment(folder)
-    wheel = provide_wheel(image)
+    wheel = wheel or provide_wheel(image)
     provider = wheel / wheels.PROVIDER
     driver = Path(variables["LD_PRELOAD"])
     cuda_libraries = _find_nvidia_folder() / "cu13/lib"

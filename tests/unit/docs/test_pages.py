@@ -77,7 +77,7 @@ def test_tables_are_well_formed(page: Path) -> None:
         assert len({row.count("|") for row in rows}) == 1, table[:200]
 
 
-GENERATED = ("examples/digits/build", "benchmarks/wheels")
+GENERATED = ("examples/digits/build", "build/papers")
 """Folders that commands create."""
 
 

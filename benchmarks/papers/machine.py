@@ -1,0 +1,42 @@
+"""The GPUs of a run: the visible ones, or those of the stub driver."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict
+from importlib.metadata import distributions
+from pathlib import Path
+
+from benchmarks.papers.install import ROOT
+from ensemble_runtime.devices.nvidia import Gpu, available_gpus
+
+_STUB_GPUS = ("GPU-ab5e0000-0000-0000-0000-000000000000", "GPU-ab5e0000-0000-0000-0000-000000000001")
+
+
+def build_stub_driver(folder: Path) -> dict[str, str]:
+    """Compile the stubs of NVIDIA's libraries, and return the variables that give a program two GPUs on them."""
+    sys.path.append(str(ROOT / "tests"))
+    from support.gpu import real_provider
+
+    folder.mkdir()
+    installed = next(iter(distributions(name="onnxruntime-gpu")), None)  # the tests' environment has none
+    wheel = None if installed is None else Path(str(installed.locate_file("")))
+    uuids = ",".join(_STUB_GPUS)
+    return real_provider.environment(folder, wheel=wheel) | {"STUB_NVML_UUIDS": uuids, "CUDA_VISIBLE_DEVICES": uuids}
+
+
+def uses_stub_driver(environment: Mapping[str, str]) -> bool:
+    return "STUB_OF_CUDA" in environment
+
+
+def list_gpus(environment: Mapping[str, str]) -> list[Gpu]:
+    """Return the GPUs that a process with this environment can use. The variables decide which driver it loads."""
+    output = subprocess.check_output([sys.executable, "-m", __name__], env=environment)
+    return [Gpu(**fields) for fields in json.loads(output)]
+
+
+if __name__ == "__main__":
+    print(json.dumps([asdict(gpu) for gpu in available_gpus()]))
