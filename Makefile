@@ -55,8 +55,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-integration test-compatibility test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-overhead bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition \
-	bench-papers bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
+	test-gpu test-hub test-quick test-parsers soak $(addprefix bench-,$(BENCHMARKS))
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / && !/^bench-/ { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -223,69 +222,44 @@ bench-real: $(DEV_READY) ## Published image and text models and tree folds, comp
 bench-score: $(DEV_READY) ## Throughput and peak memory of batch inference, compared with a PyTorch DataLoader loop
 	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
 
-bench-logging: $(DEV_READY) ## The throughput that logging 1% of the requests costs (needs wrk)
-	$(BIN)/python -m benchmarks.serving.prediction_log $(ARGS)
-
 bench-photos: $(DEV_READY) ## Throughput for 1080p JPEGs, and latency of small photos while a large one is tiled (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.photos $(ARGS)
 
 bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and ensemble-boxes (needs wrk; installs Ultralytics)
 	$(BIN)/python -m benchmarks.workloads.yolo $(ARGS)
 
-.PHONY: bench-saved
 bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same functions and models behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.saved $(ARGS)
 
-.PHONY: bench-saved-optimized
 bench-saved-optimized: $(DEV_READY) ## Three saved image classifiers after `optimize`, compared with mosec in FP32: IMAGES=FOLDER (ARGS=--prepare only optimizes and profiles them)
 	$(BIN)/python -m benchmarks.workloads.saved_optimized $(ARGS)
 
-.PHONY: bench-breadth
 bench-breadth: $(DEV_READY) ## Ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.breadth $(ARGS)
 
-.PHONY: bench-analysis
 bench-analysis: $(DEV_READY) ## How often the default analysis passes a refit, and rejects a mistake
 	$(BIN)/python -m benchmarks.workloads.analysis $(ARGS)
 
-.PHONY: bench-shared-layers
 bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lower layers, compared with OpenVINO behind mosec
 	$(BIN)/python -m benchmarks.workloads.shared_layers $(ARGS)
 
-.PHONY: bench-records
 bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
 
-.PHONY: bench-explanations
 bench-explanations: $(DEV_READY) ## Explanations of tree folds, compared with shap, and the latency of predictions beside them (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.explanations $(ARGS)
 
 bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their libraries and ONNX Runtime behind mosec (needs wrk; ARGS=--onedal for oneDAL)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
-.PHONY: bench-tree-engines
-bench-tree-engines: $(DEV_READY) ## CPU time per row of each tree engine, at three batch sizes
-	OPENBLAS_NUM_THREADS=1 $(BIN)/python -m benchmarks.workloads.tree_engines $(ARGS)
-
-.PHONY: bench-tree-kernel
 bench-tree-kernel: $(DEV_READY) ## CPU time of the tree kernel for each instruction set
 	$(BIN)/python -m benchmarks.workloads.tree_kernel $(ARGS)
-
-.PHONY: bench-commands
-bench-commands: $(DEV_READY) ## CPU time of init, verify and export at HEAD, compared with another commit: [BASE=5f9acb54]
-	$(BIN)/python -m benchmarks.workloads.commands $(ARGS)
 
 bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor, compared with AutoGluon itself and mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.autogluon_serving $(ARGS)
 
 bench-autoscale: $(DEV_READY) ## The autoscaling policy compared with HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
 	$(BIN)/python -m benchmarks.cluster.autoscale $(ARGS)
-
-bench-overhead: $(DEV_READY) ## Serving overhead with tiny members, compared with an empty aiohttp server and mosec (needs wrk)
-	$(BIN)/python -m benchmarks.serving.overhead $(ARGS)
-
-# An earlier name, which is not listed.
-bench-plumbing: bench-overhead
 
 bench-gateways: $(DEV_READY) ## Throughput and latency with one gateway process and with several (needs wrk)
 	$(BIN)/python -m benchmarks.serving.gateways $(ARGS)
@@ -304,12 +278,6 @@ bench-grpc: $(DEV_READY) ## gRPC against an empty grpcio handler, HTTP and Trito
 soak: $(DEV_READY) ## Check for wrong responses and leaks in ten minutes of load with injected faults (ARGS="--seconds 60")
 	$(BIN)/python -m benchmarks.serving.soak $(ARGS)
 
-bench-compute: $(DEV_READY) ## Rows/s of heavy members compared with the same models without a server
-	$(BIN)/python -m benchmarks.serving.compute $(ARGS)
-
-bench-bulk: $(DEV_READY) ## Rows/s of requests of 1,024 rows compared with the same models without a server and in mosec
-	$(BIN)/python -m benchmarks.serving.bulk $(ARGS)
-
 bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
 	$(BIN)/python -m benchmarks.serving.cascade $(ARGS)
 
@@ -319,37 +287,20 @@ bench-folds: $(DEV_READY) ## Folds of one architecture, with and without model f
 bench-nnunet: $(DEV_READY) ## A served nnU-Net folder compared with nnUNetv2_predict, with the default network (ARGS=--prepare only exports and profiles it)
 	$(BIN)/python -m benchmarks.workloads.nnunet $(ARGS)
 
-bench-patch-cost: $(DEV_READY) ## The host's CPU time for an nnU-Net patch of real size, compared with another commit: [BASE=a490328a]
-	$(BIN)/python -m benchmarks.workloads.patch_cost $(ARGS)
-
 bench-simulated: $(DEV_READY) ## Measured and predicted throughput on simulated GPUs
 	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
-.PHONY: bench-member-loop
 bench-member-loop: $(DEV_READY) ## A saved function that calls twelve members in a loop on simulated GPUs, compared with a rule (needs wrk)
 	$(BIN)/python -m benchmarks.serving.member_loop $(ARGS)
 
-.PHONY: bench-more-devices bench-imagenet
 bench-more-devices: $(DEV_READY) ## Scans, photos and rows with and without simulated devices that are up to 1,000 times slower
 	$(BIN)/python -m benchmarks.planner.more_devices $(ARGS)
 
 bench-imagenet: $(DEV_READY) ## Twelve ImageNet classifiers on four simulated GPUs, with JPEG photos, compared with the plan
 	$(BIN)/python -m benchmarks.workloads.imagenet $(ARGS)
 
-bench-memory: $(DEV_READY) ## Memory of each additional cell
-	$(BIN)/python -m benchmarks.serving.memory $(ARGS)
-
-bench-start: bench-first-response ## The same as first-response
-
 bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, compared with mosec
 	$(BIN)/python -m benchmarks.workloads.first_response $(ARGS)
-
-.PHONY: bench-optimized-memory
-bench-optimized-memory: $(DEV_READY) ## Memory and first response of an optimized image ensemble, compared with another commit: [BASE=5f9acb54] (needs wrk)
-	$(BIN)/python -m benchmarks.workloads.optimized_memory $(ARGS)
-
-bench-images: $(DEV_READY) ## Sizes of the operator and ONNX images (needs root, buildah, debootstrap)
-	$(BIN)/python -m benchmarks.cluster.images $(ARGS)
 
 bench-lost-node: $(DEV_READY) ## Downtime when the node of the only replica fails (needs root)
 	$(BIN)/python -m benchmarks.cluster.lost_node $(ARGS)
@@ -361,19 +312,14 @@ bench-operator: $(DEV_READY) ## The operator's reconcile latency, and its resour
 bench-cluster: $(DEV_READY) ## Seconds from kubectl apply to the first prediction (root on Linux)
 	$(ENCLOSED) $(BIN)/python -m benchmarks.cluster.first_prediction $(ARGS)
 
-bench-span: $(DEV_READY) ## Throughput and latency with half of the members in a shard (needs wrk)
-	$(BIN)/python -m benchmarks.serving.span $(ARGS)
-
 bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and against the machine's capacity
 	$(BIN)/python -m benchmarks.partition.partition $(ARGS)
-	$(BIN)/python -m benchmarks.partition.partition_mixed $(ARGS)
 	$(BIN)/python -m benchmarks.partition.partition_wide $(ARGS)
 
 bench-papers: | $(BIN)/uv ## Both papers' experiments on every visible GPU, in one report (ARGS=--rehearse needs no GPU)
 	$(BIN)/python -m benchmarks.papers.install --uv $(BIN)/uv $(ARGS)
 	build/papers/venv/bin/python -m benchmarks.papers.run $(ARGS)
 
-.PHONY: bench-cuda-provider
 bench-cuda-provider: $(DEV_READY) ## Engines, captures and memory of real architectures on ONNX Runtime's CUDA provider (needs no GPU)
 	$(BIN)/python -m benchmarks.gpu.cuda_provider $(ARGS)
 

@@ -1,4 +1,4 @@
-"""Baseline for overhead.py: an aiohttp application on uvloop that reads a body and returns ten floats."""
+"""Baseline for gateway_floor.py: an aiohttp application on uvloop that reads a body and returns ten floats."""
 
 from __future__ import annotations
 

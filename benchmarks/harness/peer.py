@@ -1,4 +1,4 @@
-"""Starts mosec, the fastest of the other servers, as a baseline."""
+"""Installs the baselines: mosec, which is the fastest of the other servers, and its libraries."""
 
 from __future__ import annotations
 
@@ -8,18 +8,10 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from unittest.mock import patch
 
-import numpy as np
-from numpy.typing import NDArray
-
-from benchmarks.harness.common import cores
-from benchmarks.harness.load import Target
-from benchmarks.harness.servers import Server, free_port
-
-PROGRAM = Path(__file__).parent / "peer_mosec.py"
 LOCK = Path(__file__).parents[2] / "requirements" / "mosec.lock"
 ONEDAL = ("scikit-learn-intelex==2026.2.0", "daal==2026.2.0", "tbb==2023.2.0")
 """The first of these packages contains daal4py."""
@@ -61,29 +53,3 @@ def add_onedal(installation: Mapping[str, str]) -> Iterator[dict[str, str]]:
         subprocess.run([*install, "--ignore-installed", "--no-compile", "--prefix", folder, *ONEDAL], check=True)
         (packages,) = Path(folder).glob("lib/*/site-packages")
         yield {**installation, "PYTHONPATH": os.pathsep.join((installation["PYTHONPATH"], str(packages)))}
-
-
-@contextlib.contextmanager
-def peer(paths: Sequence[Path], rows: NDArray[np.float32], batch: int) -> Iterator[Target]:
-    """Serve TorchScript members with one process per core, each with all members; yield the request for the rows.
-
-    Request and response bodies are raw numbers, which minimises mosec's decoding work.
-
-    Args:
-        paths: The members' files.
-        rows: The request's rows.
-        batch: Maximum requests per batch.
-    """
-    with install_mosec() as installation:
-        port = free_port()
-        environment = {
-            **installation, "OMP_NUM_THREADS": "1",
-            "MODELS": os.pathsep.join(map(str, paths)), "BATCH": str(batch), "PROCESSES": str(len(cores())),
-        }  # fmt: skip
-        options = ["--address", "127.0.0.1", "--port", str(port), "--log-level", "error", "--max-body-size", str(2**27)]
-        with contextlib.closing(Server([str(PROGRAM), *options], environment)) as server:
-            target = Target(
-                f"http://127.0.0.1:{port}/predict", {"Content-Type": "application/octet-stream"}, rows.tobytes()
-            )
-            server.first_answer(target, 60)
-            yield target

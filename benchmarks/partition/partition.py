@@ -1,8 +1,7 @@
 """Recurrent stacks partitioned over two cores, compared with one core, two intra-op threads, and the hardware limit.
 
 The limit is a model's capacity: the speedup of two independent instances that run concurrently, one per core.
-`partition_wide.py` covers bidirectional, encoder-decoder and branched models, and `partition_mixed.py` covers
-heterogeneous layers.
+`partition_wide.py` covers bidirectional, encoder-decoder and branched models.
 """
 
 from __future__ import annotations

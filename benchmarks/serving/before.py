@@ -1,4 +1,4 @@
-"""Compares this tree with another commit under the loads of the overhead, bulk and compute benchmarks.
+"""Compares this tree with another commit on single rows and large requests for tiny MLPs, and on images for CNNs.
 
 In the environment, BASE names the commit; HEAD by default, which compares what is not committed. ONLY is a part of the
 names of the ensembles to compare, e.g. "planned". STARTS says how often both sides are started.
@@ -26,7 +26,6 @@ from benchmarks.harness.models import IMAGE_INPUT, TINY_INPUT, convolutional, ti
 from benchmarks.harness.planned import fresh_profiles, planned
 from benchmarks.harness.servers import export_commit
 from benchmarks.harness.serving import runtime
-from benchmarks.serving.compute import WIDTHS
 from ensemble_runtime.config import RuntimeConfig
 
 BASE = os.environ.get("BASE", "HEAD")
@@ -35,6 +34,7 @@ STARTS = max(2, int(os.environ.get("STARTS", "6")))
 HERE = Path(__file__).parents[2]
 OURS = "this tree"
 MEMBERS = 4
+WIDTHS = (12, 20, 28, 36)
 BATCHES = (1, 8, 64, 512)
 
 Load = tuple[int, int]
@@ -62,7 +62,7 @@ def before(effort: Effort) -> Report:
         cases = [case for case in _list_cases(Path(folder), tree) if ONLY in case.name]
         rows = [row for case in cases for row in _compare(case, tree, effort)]
     return Report(
-        f"With `BASE={BASE}`. The {MEMBERS} MLPs of overhead and bulk, the CNNs of compute; binary bodies, wrk with "
+        f"With `BASE={BASE}`. {MEMBERS} tiny MLPs, or {len(WIDTHS)} CNNs; binary bodies, wrk with "
         f"one thread on the same cores; {effort.rounds} alternating runs of {effort.seconds:g} s after each of "
         f"{STARTS} starts, since one start is some percent faster than the next. Ratios are means of the starts, with "
         "their standard error.",

@@ -1,4 +1,4 @@
-"""`make bench NAME=...` reaches every benchmark, and so do the older `bench-*` targets."""
+"""`make bench NAME=...` reaches every benchmark, and so do the `bench-*` targets."""
 
 from __future__ import annotations
 
@@ -26,12 +26,6 @@ def test_each_name_runs_existing_scripts_under_both_spellings() -> None:
         scripts = [f"{x.replace('.', '/')}.py" for x in re.findall(r"-m (benchmarks\S+)", commands)]
         assert scripts, name
         assert all((ROOT / script).is_file() for script in scripts), name
-
-
-def test_earlier_name_still_runs_but_is_not_listed() -> None:
-    commands = run_make("--dry-run", "bench", "NAME=plumbing").stdout
-    assert "benchmarks.serving.overhead" in commands
-    assert "plumbing" not in run_make("bench", "NAME=").stdout
 
 
 def test_unknown_name_is_an_error() -> None:

@@ -14,7 +14,6 @@ from ensemble_operator.planner.solve import make_plan
 
 @pytest.mark.lengthy
 def test_large_cluster_plan_is_close_to_bound(cases: ModuleType) -> None:
-    """`benchmarks/planner/planner_scale.py` measures the planning time."""
     random = np.random.default_rng(0)
     kinds = ("fast-40g", "middle-24g", "slow-16g")
     types = [kinds[k] for k in random.integers(0, 3, 200) for _ in range(5)]
