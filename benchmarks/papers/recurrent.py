@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -155,6 +156,7 @@ class Comparison:
         return Timing(1e3 * median(latencies), output, free_bytes - self._read_free_bytes())
 
     def _read_free_bytes(self) -> int:
+        gc.collect()  # the sessions of the previous variant
         return find_gpu(str(self._gpu.uuid)).free_bytes
 
     def _record(self, variant: str, timing: Timing, reference: Timing, plan: PartitionPlan | None = None) -> None:
