@@ -42,6 +42,7 @@ from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
     check_transforms,
     derive_request_signature,
+    has_gpu_function,
 )
 from ensemble_runtime.config.verification import Verification
 
@@ -267,8 +268,13 @@ class EnsembleSpec(Schema):
         return derive_request_signature(self)
 
     def get_device_kinds(self, member: MemberSpec) -> tuple[DeviceKind, ...]:
-        """Return the kinds to profile and plan a member on: its `deviceKinds`, without a GPU that would stay idle."""
+        """Return the kinds to profile and plan a member on: its `deviceKinds`, without a GPU that would stay idle.
+
+        A function with GPU code of its own gets no CPU, unless the spec allows no GPU.
+        """
         kinds = member.device_kinds
+        if has_gpu_function(self) and DeviceKind.GPU in kinds and DeviceKind.GPU in self.devices.effective_kinds:
+            return (DeviceKind.GPU,)
         if member.is_cpu_only and DeviceKind.CPU in kinds and DeviceKind.CPU in self.devices.effective_kinds:
             return tuple(kind for kind in kinds if kind is not DeviceKind.GPU)
         return kinds
@@ -364,7 +370,8 @@ class EnsembleSpec(Schema):
                 yield ("members", i, "deviceKinds"), message
         if self.autoscaling is None:
             return
-        allows_cpu = DeviceKind.CPU in kinds and all(DeviceKind.CPU in member.device_kinds for member in self.members)
+        member_kinds = map(self.get_device_kinds, self.members)
+        allows_cpu = all(DeviceKind.CPU in allowed for allowed in (kinds, *member_kinds))
         if self.objective.goal is not Goal.GOODPUT:
             yield ("objective",), "autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`"
         elif self.autoscaling.idle is not None and not allows_cpu:

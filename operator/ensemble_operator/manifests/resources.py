@@ -270,6 +270,8 @@ def get_host_bytes(cell: Cell, plan: Plan) -> int:
     """Return the host memory of a cell. The weights of a GPU cell pass through host memory."""
     if cell[0].kind is DeviceKind.SIMULATED:
         return SIMULATED_CELL_BYTES
+    if cell[0].kind is DeviceKind.GPU and plan.is_in_place:  # the transform workers have that memory
+        return 0
     process = GPU_CELL_BYTES if cell[0].kind is DeviceKind.GPU else 0
     return process + get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal, Objective
+from ensemble_operator.manifests.gpu_workers import add_gpu_workers, describe_gpu_costs, find_gpu_needs
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
 from ensemble_operator.planner import Plan, Problem, TransformStage
 from ensemble_operator.planner.model.problem import Fold
@@ -109,6 +110,9 @@ def add_transform_stage(
     profile = find_transform_profile(spec, profiles)
     if profile is None:
         return problem
+    gpu_needs = find_gpu_needs(spec)
+    if gpu_needs is not None:
+        profile = describe_gpu_costs(profile, gpu_needs)
     has_record_workers = runs_records(spec) and runtime_release >= _FIRST_RELEASE_WITH_RECORD_WORKERS
     stage = _build_stage(spec, profile, local_cores, _RECORD_SECONDS if has_record_workers else _ITEM_SECONDS)
     if has_record_workers:
@@ -116,7 +120,8 @@ def add_transform_stage(
     is_in_place = stage.allows_in_place and all(device.kind is DeviceKind.CPU for device in problem.devices)
     objective = _convert_objective_to_rows(spec.objective, stage)
     folds = tuple(filter(_shares_layers, problem.folds)) if is_in_place else problem.folds
-    return replace(problem, transform=stage, objective=objective, folds=folds)
+    problem = replace(problem, transform=stage, objective=objective, folds=folds)
+    return problem if gpu_needs is None else add_gpu_workers(problem, spec, gpu_needs)
 
 
 def _shares_layers(fold: Fold) -> bool:

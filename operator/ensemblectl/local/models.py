@@ -27,7 +27,7 @@ from ensemble_runtime.config.base import format_path
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
 from ensemble_runtime.config.outputs import find_warnings
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.config.transforms.spec import TransformSpec, has_gpu_function
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
@@ -126,6 +126,7 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
     Raises:
         DeviceUnavailableError: The manifest requires a GPU for such a member.
     """
+    spec = _move_gpu_function_to_cpus(spec, devices)
     kinds = spec.devices.effective_kinds
     gpus = {device.type: device for device in devices if device.kind is DeviceKind.GPU and device.kind in kinds}
     probe, members, skipped = cache(_explain_unusable_gpu), list(spec.members), set[str]()
@@ -143,7 +144,7 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
                 warn_once(f"skipping the {kind} GPUs: {cause}")
         elif causes:
             cause = next(iter(causes.values()))
-            if DeviceKind.CPU not in kinds or DeviceKind.CPU not in member.device_kinds:
+            if not _allows_cpu(spec, member):
                 raise DeviceUnavailableError(f"member '{member.name}' requires a GPU, but {cause}")
             members[i] = member.model_copy(update={"device_kinds": (DeviceKind.CPU,)})
             moved.setdefault(cause, []).append(member.name)
@@ -153,6 +154,20 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
         skipped |= gpus.keys()
     usable = tuple(device for device in devices if device.type not in skipped)
     return spec.model_copy(update={"members": tuple(members)}) if moved else spec, usable
+
+
+def _move_gpu_function_to_cpus(spec: EnsembleSpec, devices: Sequence[Device]) -> EnsembleSpec:
+    """Let a saved function with GPU code of its own run on a machine without GPUs, with a warning."""
+    has_gpu = any(device.kind is DeviceKind.GPU for device in devices)
+    if has_gpu or not has_gpu_function(spec) or not spec.can_use_gpus or not _allows_cpu(spec, spec.members[0]):
+        return spec
+    warn_once("function 'predict' was saved on a GPU, but this machine has none, so it may be far slower")
+    member = spec.members[0].model_copy(update={"device_kinds": (DeviceKind.CPU,)})
+    return spec.model_copy(update={"members": (member,)})
+
+
+def _allows_cpu(spec: EnsembleSpec, member: MemberSpec) -> bool:
+    return DeviceKind.CPU in spec.devices.effective_kinds and DeviceKind.CPU in member.device_kinds
 
 
 def _explain_unusable_gpu(framework: str, uuid: str) -> str | None:

@@ -141,7 +141,9 @@ def describe_transform(plan: Plan) -> str:
     assert transform is not None
     stage = transform.stage
     workers = f"{transform.workers} worker{'s' * (transform.workers > 1)}"
-    if plan.is_in_place:
+    if stage.workers_per_gpu:
+        workers += f" ({stage.workers_per_gpu} on each GPU, in {plan.gpu_worker_bytes >> 20:,} MiB)"
+    elif plan.is_in_place:
         workers += " with the members in place"
     if stage.seconds is None:
         return f"{stage.name}: {workers}; not profiled and not counted, as {stage.item}"

@@ -36,6 +36,10 @@ class SaveReport:
     """Why a server of the folder's earlier version cannot switch in place. Empty if it can; None for a new folder."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """With `predict`: for each model, which of its calls are planned. Or why none is."""
+    placement: str = ""
+    """With a `predict` that has used a GPU: whether its workers run on GPUs, or only its members."""
+    precisions: Mapping[str, str] = field(default_factory=dict)
+    """A description for each member that computes in 16 bits."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -50,7 +54,10 @@ class SaveReport:
         lines = [f"saved {self.manifest} (members: {formats})", outcome]
         if self.devices:
             lines.append(f"verified on: {', '.join(self.devices)}")
+        if self.placement:
+            lines.append(self.placement)
         lines += _group_lines(self.calls)
+        lines += _group_lines(self.precisions)
         lines += _group_lines(self.acceleration)
         if self.restart_cause:
             lines.append(f"this version needs a restart or new pods: {self.restart_cause}")

@@ -46,7 +46,7 @@ from ensemblectl.saving.writers.acceleration import describe_acceleration
 from ensemblectl.saving.writing.background import write_background
 from ensemblectl.saving.writing.direct.rewrite import drop_transform
 from ensemblectl.saving.writing.folder import GENERATED, MANIFEST, ORIGINALS, draft_folder
-from ensemblectl.saving.writing.gpu_settings import list_gpu_members
+from ensemblectl.saving.writing.gpu_settings import allows_gpus, describe_precisions, list_gpu_members
 from ensemblectl.saving.writing.samples import list_unchecked_steps
 from ensemblectl.saving.writing.settings.argument import check_settings, read_argument
 from ensemblectl.saving.writing.settings.earlier import read_earlier
@@ -140,8 +140,9 @@ def save(
         preserve_user_state(definition),
         ExitStack() as cleanup,
     ):
-        workspace = Workspace(data, sample, record, progress, Path(scratch))
-        check_names = partial(check_settings, settings, read_earlier(destination).tree)
+        earlier = read_earlier(destination).tree
+        workspace = Workspace(data, sample, record, progress, Path(scratch), allows_gpus(settings, earlier))
+        check_names = partial(check_settings, settings, earlier)
         with _explaining_manifest_limits():
             if predict is None:
                 check_names([model.member for model in definition.models])
@@ -216,6 +217,8 @@ def _write_folder(
         devices=check.devices,
         restart_cause=restart_cause,
         calls=observation.calls,
+        placement=observation.placement,
+        precisions=describe_precisions(models),
     )
 
 

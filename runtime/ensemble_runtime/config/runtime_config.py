@@ -34,6 +34,7 @@ from ensemble_runtime.config.transforms.spec import (
     check_transforms,
     count_transform_workers,
     derive_request_signature,
+    has_gpu_function,
 )
 from ensemble_runtime.config.verification import Verification
 
@@ -214,9 +215,10 @@ class RuntimeConfig(Schema):
     def _check_transforms(self) -> Self:
         if self.transforms and self.shard:
             raise ValueError("transforms: only the head has transforms; a shard receives rows")
-        has_only_cpus = all(device.kind is DeviceKind.CPU for device in self.devices) and not self.remotes
-        if self.in_place and not (has_only_cpus and not self.folds and can_run_in_place(self)):
-            raise ValueError("inPlace: expected `predict` or `combine` for records, on local CPUs; remove it")
+        kinds = {device.kind for device in self.devices}
+        suits_workers = kinds == {DeviceKind.CPU} or (kinds == {DeviceKind.GPU} and has_gpu_function(self))
+        if self.in_place and not (suits_workers and not self.remotes and not self.folds and can_run_in_place(self)):
+            raise ValueError("inPlace: expected `predict` or `combine` for records, on local devices; remove it")
         for path, message in check_transforms(self):
             raise ValueError(f"{format_path(path)}: {message}")
         return self
@@ -236,6 +238,11 @@ class RuntimeConfig(Schema):
             raise ValueError(f"{where}: expected another device of CPU cores, got '{cell.second_device}'")
         if all(member.partition is None for member in self.members if member.name == cell.member):
             raise ValueError(f"{where}: member '{cell.member}' has no `partition`")
+
+    @property
+    def has_gpu_workers(self) -> bool:
+        """Whether the transform workers run on the GPUs. They are dealt out to `devices` in turn."""
+        return bool(self.in_place) and self.devices[0].kind is DeviceKind.GPU
 
     @property
     def model_name(self) -> str:

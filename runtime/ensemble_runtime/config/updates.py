@@ -220,9 +220,16 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
         return InPlaceChange(reasons[0])
     has_new_files = replaced or has_new_transform_files(running, desired)
     if desired.in_place and (has_new_files or desired.verification != running.verification):
-        return InPlaceChange(loads=tuple(member.name for member in desired.members), loads_transforms=True)
+        return _replace_workers(desired)
     loads = expand_fused_groups(desired, (member.name for member in replaced))
     return InPlaceChange(loads=loads, loads_transforms=has_new_transform_files(running, desired))
+
+
+def _replace_workers(config: RuntimeConfig) -> InPlaceChange:
+    """Return the change of an ensemble whose workers hold all its members."""
+    if config.has_gpu_workers:
+        return InPlaceChange("the plan has no GPU memory for a second set of transform workers")
+    return InPlaceChange(loads=tuple(member.name for member in config.members), loads_transforms=True)
 
 
 def list_fixed_differences(running: Document, desired: Document) -> list[FieldPath]:

@@ -21,6 +21,8 @@ class Placement:
     device: str = "cpu"
     widens_halves: bool = False
     """Whether FP16 and BF16 mean FP32, because the weights are converted to that."""
+    is_original: bool = False
+    """Whether the code names no other device, so that its operators need not be intercepted."""
 
 
 ON_CPU = Placement()
@@ -28,7 +30,7 @@ ON_CPU = Placement()
 
 def apply_placement(placement: Placement | None = ON_CPU) -> AbstractContextManager[Any]:
     """Return a context in which this thread's calls of torch follow a placement, if there is one."""
-    if placement is None or sys.modules.get("torch") is None:
+    if placement is None or placement.is_original or sys.modules.get("torch") is None:
         return nullcontext()
     from ensemble_runtime.devices.torch_placement import PlacementMode
 

@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map_only
 
 _FORWARD_IN_PARALLEL = torch.nn.DataParallel.forward
 _SELECT_GPU = torch.cuda.device.__init__
+_CREATE_AUTOCAST = torch.autocast.__init__
 _SYNCHRONIZE = torch.cuda.synchronize
 _SCRIPT_METHOD: Any = getattr(torch, "ScriptMethod", None)
 """It is None in a torch without TorchScript."""
@@ -39,6 +40,10 @@ class PatchingMode(TorchFunctionMode):  # type: ignore[misc]
     def __exit__(self, *exception: object) -> None:
         super().__exit__(*exception)
         _PATCHES.release()
+
+    def allows_cpu_autocast(self, dtype: Any) -> bool:
+        """Return whether the code's autocast for the CPU takes effect. `dtype` is None for the default."""
+        return True
 
     def call_script(self, method: Any, args: Any, kwargs: Any) -> Any:
         """Call a method of a TorchScript module. The mode is off meanwhile."""
@@ -71,6 +76,18 @@ def _select_gpu(context: Any, device: Any) -> None:
     if mode is not None:
         device = mode.device if mode.device.type == "cuda" else _NO_GPU
     _SELECT_GPU(context, device)
+
+
+def _create_autocast(
+    context: Any, device_type: str, dtype: Any = None, enabled: bool = True, cache_enabled: bool | None = None
+) -> None:
+    """Code that passes `x.device.type` means its GPU, and would get the CPU's BF16 here."""
+    mode = _find_mode()
+    if mode is not None and enabled and device_type == "cpu":
+        enabled = mode.allows_cpu_autocast(dtype)
+    elif mode is not None and device_type == "cuda":
+        enabled = enabled and torch.cuda.is_available()  # torch would also disable it, but with a warning
+    _CREATE_AUTOCAST(context, device_type, dtype, enabled, cache_enabled)
 
 
 def _synchronize(device: Any = None) -> None:
@@ -118,6 +135,7 @@ _REPLACEMENTS: dict[tuple[Any, str], Callable[..., Any]] = {
     (torch.overrides, "has_torch_function"): _has_other_override,
     (torch.nn.DataParallel, "forward"): _forward_on_one_device,
     (torch.cuda.device, "__init__"): _select_gpu,
+    (torch.autocast, "__init__"): _create_autocast,
     (torch.cuda, "synchronize"): _synchronize,
 }
 if _SCRIPT_METHOD is not None:

@@ -60,6 +60,11 @@ class PlacementMode(PatchingMode):
         args, kwargs = gathered
         return operator(*args, **kwargs)
 
+    def allows_cpu_autocast(self, dtype: Any) -> bool:
+        """See `PatchingMode.allows_cpu_autocast`."""
+        self.has_seen_halves |= self.widens_halves
+        return not self.widens_halves
+
     def _replace(self, value: Any, *, is_device: bool) -> Any:
         """Return what an argument stands for."""
         if is_device and _is_gpu(value):

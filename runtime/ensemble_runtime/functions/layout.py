@@ -202,6 +202,15 @@ class PlannedCall(_Stored):
     """Whether the own method is fast enough on a CPU to repeat some calls of a cell."""
 
 
+class GpuLayout(_Stored):
+    """The state in which a function has used its GPUs."""
+
+    tf32_flags: tuple[bool, bool]
+    """Whether TF32 was allowed in matrix products, and in cuDNN."""
+    uses_other_gpus: bool = False
+    """Whether it has used another GPU than the first, which is the only one that a worker has."""
+
+
 class PredictLayout(_Stored):
     """A function that calls the members itself."""
 
@@ -214,7 +223,9 @@ class PredictLayout(_Stored):
     digests: dict[str, str] = {}
     """The SHA-256 digest of each member's file. Release 0.8.0 has them with its models, in `OriginalLayout`."""
     widens_halves: bool = False
-    """See `Placement`."""
+    """See `Placement`. It applies only on a CPU."""
+    gpu: GpuLayout | None = Field(None, exclude_if=not_)
+    """Set if its workers are meant to run on GPUs."""
 
 
 class OriginalLayout(_Stored):

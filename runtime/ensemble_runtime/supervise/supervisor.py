@@ -193,7 +193,8 @@ class Supervisor:
         """Their part of the request table must not be used until the combiner has exited too."""
         processes = range(len(geometry.processes))
         self._transform_workers = {format_transform_role(worker): worker for worker in arena.transforms.workers}
-        self._program_servers = list(map(ProgramServer, range(WORKER_SETS))) if runs_records(config) else []
+        forks_workers = runs_records(config) and not config.has_gpu_workers  # CUDA does not survive a fork
+        self._program_servers = list(map(ProgramServer, range(WORKER_SETS))) if forks_workers else []
         programs = [server.role for server in self._program_servers]
         roles = [*programs, COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
         self._uses_fork_server = any(map(self._from_fork_server, processes)) and not config.in_place

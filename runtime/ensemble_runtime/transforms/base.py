@@ -65,6 +65,8 @@ class TransformContext:
     """For `Transform.make_example`: the manifest's `objective.itemShape`, such as a photo's height and width."""
     ensemble: Transformable | None = None
     """The ensemble at the time of loading. An in-place update may change its members and weights afterwards."""
+    device: str = "cpu"
+    """The torch device of its process. Only the workers of a saved `predict` with GPU code get "cuda"."""
 
 
 @dataclass(frozen=True, slots=True)

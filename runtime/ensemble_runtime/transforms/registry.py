@@ -47,6 +47,7 @@ def load_chain(
     files: Mapping[str, FetchedModel] | None = None,
     threads: int = 1,
     example_shape: tuple[int, ...] | None = None,
+    device: str = "cpu",
 ) -> Chain:
     """Load the transforms of an ensemble that has some.
 
@@ -55,6 +56,7 @@ def load_chain(
         files: The result of `fetch_transform_files`.
         threads: The number of cores that the transforms may use.
         example_shape: See `TransformContext.example_shape`.
+        device: See `TransformContext.device`.
 
     Raises:
         EnsembleError: A transform or one of its libraries cannot be loaded.
@@ -75,6 +77,7 @@ def load_chain(
             threads=threads,
             ensemble=ensemble,
             example_shape=example_shape if index == 0 else None,
+            device=device,
         )
         transforms.append(_create_transform(f"transforms[{index}]", options, context))
     return Chain(transforms)

@@ -11,7 +11,8 @@ from ensemble_runtime.commands.replay import StepMismatch
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.requests import ClockUse, StoredRequest
 from ensemble_runtime.compare.samples import read_samples
-from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import VerificationError
@@ -19,7 +20,12 @@ from ensemble_runtime.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.transforms.base import InvalidItemError
 from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors
-from ensemble_runtime.verification.comparison import PairedValues, find_decoding_mismatches, find_feature_mismatches
+from ensemble_runtime.verification.comparison import (
+    PairedValues,
+    allow_decisions,
+    find_decoding_mismatches,
+    find_feature_mismatches,
+)
 from ensemble_runtime.verification.digests import hash_transforms
 from ensemble_runtime.verification.known_outputs import KnownOutputs
 from ensemble_runtime.verification.replay import Replay
@@ -46,7 +52,7 @@ class TransformCheck:
         self._runs_own_methods = runs_own_methods
         self._own_outputs: dict[tuple[str, int], PairedValues] = {}
         """By member and position among the arrays of its output."""
-        self._result_tolerance = tolerances.POSTPROCESSING
+        self._result_tolerance = _choose_result_tolerance(chain)
         self._chain = chain
         self._clock = clock
         options = chain.transforms[0].options
@@ -88,7 +94,8 @@ class TransformCheck:
                 paired.add(record, expected, actual)
 
     def _add_calls(self, members: KnownOutputs, record: int) -> None:
-        if members.has_original_calls or not members.known_calls:  # the rounding of a model reaches the result
+        has_rounding = members.has_original_calls or not members.known_calls  # that of a model reaches the result
+        if has_rounding and self._result_tolerance is tolerances.POSTPROCESSING:
             self._result_tolerance = tolerances.FP32
         for sample in members.samples:
             for position, (own, stored) in enumerate(zip(sample.expected, sample.actual, strict=False)):
@@ -133,6 +140,14 @@ class TransformCheck:
         except InvalidItemError:
             return False
         return True
+
+
+def _choose_result_tolerance(chain: Chain) -> tolerances.Tolerance:
+    """The results were computed on a CPU. A function on a GPU has its precision in its only member."""
+    context = chain.transforms[0].context
+    if context.device == "cpu" or context.ensemble is None:
+        return tolerances.POSTPROCESSING
+    return allow_decisions(get_tolerance(context.ensemble.members[0].precision, DeviceKind.GPU))
 
 
 def check_transforms(

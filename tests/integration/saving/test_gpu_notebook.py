@@ -66,8 +66,8 @@ def test_gpu_idioms_are_saved_and_computed_on_either_device(folder, gpu_variable
     assert [text for text in outcome["warnings"] if text.startswith("the functions use a GPU")]
     assert not [text for text in outcome["warnings"] if "because" in text]  # each was compared on its own device
     assert "member 'branching': on the CPU" in outcome["rejection"]
-    assert read_precisions(folder / "saved") == {"autocast": "BF16"}
-    assert read_precisions(folder / "strict") == {"half": "FP32Strict"}
+    assert read_precisions(folder / "saved") == {"autocast": "BF16", "half": "FP16", "callable": "FP16"}
+    assert read_precisions(folder / "strict") == {"recurrent": "FP32Strict"}
 
     run_notebook(NOTEBOOKS / "gpu_cell.py", folder, variables=gpu_variables)
 
@@ -88,19 +88,6 @@ def test_eager_members_serve_on_a_gpu(folder, gpu_variables, monkeypatch, new_in
 def test_pipeline_runs_in_a_function_and_cuda_code_is_planned_on_gpus(tmp_path, gpu_variables):
     run_notebook(NOTEBOOKS / "gpu_only.py", tmp_path, variables=gpu_variables)
     assert read_spec(tmp_path / "saved/ensemble.yaml")["members"][0]["deviceKinds"] == ["GPU"]
-
-
-@pytest.mark.slow
-def test_predict_serves_split_on_a_cpu_and_whole_on_a_gpu(tmp_path, gpu_variables, monkeypatch, new_interpreters):
-    run_notebook(NOTEBOOKS / "gpu_predict.py", tmp_path, variables=gpu_variables)
-    assert read_precisions(tmp_path / "whole") == {"predict": "FP16"}
-    outcome = read_outcome(tmp_path)
-    for folder, variables in (("split", {}), ("whole", gpu_variables)):
-        for name, value in variables.items():
-            monkeypatch.setenv(name, value)
-        with ensemblectl.Ensemble.load(tmp_path / folder / "ensemble.yaml") as ensemble:
-            served = ensemble.predict(outcome["records"])["prediction"]
-        np.testing.assert_allclose(served.tolist(), outcome["results"], atol=1e-2, err_msg=folder)
 
 
 @pytest.mark.slow

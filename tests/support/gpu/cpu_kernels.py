@@ -133,6 +133,8 @@ class _Kernel:
 
     def __call__(self, *given: Any, **named: Any) -> Any:
         tracing = torch._C._get_tracing_state()
+        if tracing is None:  # within a dispatch mode, the state cannot be set
+            return self._launched(given, named)
         torch._C._set_tracing_state(None)  # the tracer has recorded the operator, and must not record its parts
         try:
             return self._launched(given, named)

@@ -1273,10 +1273,10 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
-                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'named_results',
-                      'sent_records', 'exact_results', 'list_records'].filter(name, dyn(self).options[?name].hasValue()).size()
+                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'gpu',
+                      'named_results', 'sent_records', 'exact_results', 'list_records'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
-                      exactResults, listRecords
+                      exactResults, listRecords, gpu
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1393,6 +1393,8 @@ spec:
                         - exactResults <boolean>: JSON responses keep a result that is a list of one number. Default: false.
 
                         - listRecords <boolean>: Each record is a bare list, which the only input holds. Default: false.
+
+                        - gpu <object>: The workers of `predict` run on GPUs, with all its models.
 
 
                         Letterbox: Resizes an image without distortion, centers it between borders, and maps boxes and masks

@@ -216,7 +216,8 @@ def find_runtime_release(history: Iterable[SpecRevisionRecord], pod_revision: Po
 def add_legacy_problem(demand: Demand, devices: Sequence[Device], table: ProfileTable) -> Demand:
     """Let running replicas keep the GPUs of their CPU-only members, so that an upgrade restarts no pod."""
     spec = demand.spec
-    cpu_only = {member.name for member in spec.members if spec.get_device_kinds(member) != member.device_kinds}
+    narrowed = [member for member in spec.members if spec.get_device_kinds(member) != member.device_kinds]
+    cpu_only = {member.name for member in narrowed if member.is_cpu_only}
     if not any(cpu_only & names for names in demand.accelerated.values()):
         return demand
     # Without CPU among the spec's kinds, every member keeps the kinds that it declares.

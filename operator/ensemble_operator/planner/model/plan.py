@@ -71,12 +71,15 @@ class Plan:
         for device, member, batch_size in self.cells:
             batch_rows[member] += 0 if device.kind is DeviceKind.CPU else batch_size
         member_cores = sum(map(count_cores, devices))
-        return plan_transforms(stage, self.rate, member_cores, gpus * GPU_MILLIS / MILLIS, max(batch_rows.values()))
+        host_cores = gpus * GPU_MILLIS / MILLIS
+        return plan_transforms(stage, self.rate, member_cores, host_cores, max(batch_rows.values()), gpus)
 
     @property
     def is_in_place(self) -> bool:
         """Whether the transform workers compute the members themselves. Each device then has every member."""
         stage = (self.posed or self.problem).transform
+        if stage is not None and stage.workers_per_gpu:
+            return True
         if stage is None or not stage.allows_in_place:
             return False
         devices = self.devices
@@ -84,6 +87,12 @@ class Plan:
         has_one_pod = len(set(map(get_pod_group, devices))) == 1
         used_rows = filter(any, self.matrix)
         return has_only_cpus and has_one_pod and all(map(all, used_rows))
+
+    @property
+    def gpu_worker_bytes(self) -> int:
+        """With transform workers on GPUs: the most memory that those of one GPU have, with their contexts."""
+        (member,) = self.problem.members
+        return max(member.profiles[device.type].points[0].memory_bytes for device in self.devices)
 
     @property
     def rows_per_item(self) -> float:
@@ -241,9 +250,7 @@ class Plan:
             document["bottleneck"]["rowsInFlight"] = self.limiting_rows
         transform = self.transform
         if transform is not None:
-            document |= {"unit": self.unit, "transform": transform.document()}
-            if self.is_in_place:
-                document["transform"]["inPlace"] = True
+            document |= {"unit": self.unit, "transform": self._document_transform(transform)}
             if transform.is_bottleneck:
                 document["bottleneck"]["transform"] = transform.stage.name
         document["members"] = [member.name for member in self.problem.members]
@@ -263,6 +270,15 @@ class Plan:
             }
             for device, batches, shares in zip(self.problem.devices, self.matrix, self.shares, strict=True)
         ]
+        return document
+
+    def _document_transform(self, transform: TransformPlan) -> dict[str, Any]:
+        document = transform.document()
+        if self.is_in_place:
+            document["inPlace"] = True
+        if transform.stage.workers_per_gpu:
+            document["workersPerGpu"] = transform.stage.workers_per_gpu
+            document["gpuMemoryBytes"] = self.gpu_worker_bytes
         return document
 
     def canonical_json(self) -> str:

@@ -61,6 +61,8 @@ class TransformStage:
     """Whether the workers may compute the members themselves, if the plan has only CPUs."""
     shares_calls: bool = True
     """Whether several items then share a call of a member."""
+    workers_per_gpu: int = 0
+    """If the workers run on the GPUs themselves: their number on each. The cells then stand for them."""
 
     def compute_memory(self, workers: int) -> int:
         """Return the bytes that so many workers need, with their items."""
@@ -134,7 +136,7 @@ class TransformPlan:
 
 
 def plan_transforms(
-    stage: TransformStage, row_rate: float, member_cores: int, host_cores: float, batch_rows: int = 0
+    stage: TransformStage, row_rate: float, member_cores: int, host_cores: float, batch_rows: int = 0, gpus: int = 0
 ) -> TransformPlan:
     """Give the transforms their cores and workers.
 
@@ -143,6 +145,7 @@ def plan_transforms(
         member_cores: The cores of the plan's CPU devices.
         host_cores: The cores that feed the plan's GPUs.
         batch_rows: The rows that one batch on each of a member's GPUs has in all, for the member with the most.
+        gpus: The number of the plan's GPUs.
     """
     member_rate = row_rate / (stage.rows or 1)
     spare: float = stage.cores
@@ -169,7 +172,7 @@ def plan_transforms(
         stage=stage,
         cores=math.ceil(min(spare, busy_cores) - 1e-6) if stage.is_local else stage.cores,
         shared_cores=member_cores,
-        workers=stage.count_workers(busy_workers),
+        workers=stage.workers_per_gpu * gpus or stage.count_workers(busy_workers),
         member_rate=member_rate,
         capacity=capacity,
         is_bottleneck=capacity < member_rate and takes_most_time,

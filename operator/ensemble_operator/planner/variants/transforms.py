@@ -8,7 +8,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import product
 
-from ensemble_operator.planner.model.plan import Plan
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.pools import get_pod_group
+from ensemble_operator.planner.model.plan import Plan, rank_by_objective
 from ensemble_operator.planner.model.problem import PlanMember, Problem
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.serving import MAX_TRANSFORM_WORKERS
@@ -25,7 +27,9 @@ def solve_with_transforms(problem: Problem, solve: _Solve, evaluate: _Evaluate) 
     Raises:
         EnsembleError: The transforms cannot sustain the objective's rate.
     """
-    plans = [dataclasses.replace(plan, posed=problem) for plan in solve(problem)]
+    assert problem.transform is not None
+    plans = _solve_in_one_pod(problem, solve) if problem.transform.workers_per_gpu else solve(problem)
+    plans = [dataclasses.replace(plan, posed=problem) for plan in plans]
     if _competes_for_cores(plans[0]):
         accelerators = tuple(device for device in problem.devices if device.kind is not DeviceKind.CPU)
         without_cpus = dataclasses.replace(problem, devices=accelerators)
@@ -38,6 +42,24 @@ def solve_with_transforms(problem: Problem, solve: _Solve, evaluate: _Evaluate) 
         return [in_place]
     _check_rate(plans[0])
     return plans
+
+
+def _solve_in_one_pod(problem: Problem, solve: _Solve) -> list[Plan]:
+    """Return the plans of the best node. Only the head has transform workers, so a shard's GPUs would stay idle."""
+    devices_by_pod: dict[str, list[Device]] = {}
+    for device in problem.devices:
+        if device.kind is DeviceKind.GPU:
+            devices_by_pod.setdefault(get_pod_group(device), []).append(device)
+    candidates = []
+    errors = []
+    for devices in devices_by_pod.values() or [list(problem.devices)]:
+        try:
+            candidates.append(solve(dataclasses.replace(problem, devices=tuple(devices))))
+        except EnsembleError as error:
+            errors.append(error)
+    if not candidates:
+        raise errors[0]
+    return max(candidates, key=lambda plans: rank_by_objective(plans[0]))
 
 
 def _plan_in_place(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evaluate) -> Plan | None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.compare.requests import ClockUse
+from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.functions.layout import Record
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.progress import Progress
@@ -34,6 +35,8 @@ class Workspace:
     record: Record
     progress: Progress
     scratch: Path
+    allows_gpus: bool = True
+    """Whether the settings of the manifest do."""
 
     def make_folder(self) -> Path:
         """Return an empty folder that exists until `save` returns."""
@@ -72,5 +75,11 @@ class Observation:
     """The models that `predict` may call."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """See `SaveReport.calls`."""
+    planned_models: Collection[str] = ()
+    """Those that have a member, and none of whose calls has met an obstacle."""
     has_list_records: bool = False
     """Whether each record of `data` was a bare list."""
+    gpu: GpuNeeds | None = None
+    """Set if the workers run on GPUs."""
+    placement: str = ""
+    """See `SaveReport.placement`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import traceback
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from operator import getitem
 from typing import Any
@@ -18,7 +19,7 @@ from ensemble_runtime.devices.torch_placement import GPU_TYPES, Operator, Placem
 
 _MODULE_CONVERSIONS = {"to", "cuda", "cpu", "half", "bfloat16", "float", "__set__"}
 """`Module.to` stores the results of these, so a copy would end up in the user's module."""
-_PRECISIONS = {torch.float16: Precision.FP16, torch.bfloat16: Precision.BF16}
+PRECISIONS = {torch.float16: Precision.FP16, torch.bfloat16: Precision.BF16}
 
 
 class CpuMode(PlacementMode):
@@ -30,6 +31,28 @@ class CpuMode(PlacementMode):
         self._script_copies: dict[Any, Any] = {}
         self.autocast_precision: Precision | None = None
         """That of the code's own autocast on a GPU, which has no effect here."""
+        self.gpu_precision: Precision | None = None
+        """Set if the code computes in 16 bits on its GPU, because of its weights or of any autocast."""
+        self._has_gpu_weights = False
+
+    def record_weights(self, weights: Iterable[Any]) -> None:
+        """Record the device and the precision of the original's weights."""
+        for weight in filter(_is_on_gpu, weights):
+            self._has_gpu_weights = True
+            self.gpu_precision = PRECISIONS.get(weight.dtype, self.gpu_precision)
+
+    def keep_precision(self, precision: Precision) -> None:
+        """Record the precision on a GPU. Here the code then computes in FP32, which any replica can reproduce."""
+        self.gpu_precision = precision
+        self.widens_halves = True
+
+    def allows_cpu_autocast(self, dtype: Any) -> bool:
+        """With weights on a GPU, the code has taken the device from a tensor, and means that GPU."""
+        precision = PRECISIONS.get(dtype or torch.get_autocast_dtype("cuda"))
+        if precision is not None and (self._has_gpu_weights or self.seen_gpu is not None):
+            self.autocast_precision = precision
+            self.keep_precision(precision)
+        return super().allows_cpu_autocast(dtype)
 
     @property
     def has_changed_calls(self) -> bool:
@@ -61,11 +84,14 @@ class CpuMode(PlacementMode):
 
     def _record_autocast(self) -> None:
         if torch.is_autocast_enabled("cuda"):
-            self.autocast_precision = _PRECISIONS.get(torch.get_autocast_dtype("cuda"), self.autocast_precision)
+            self.autocast_precision = PRECISIONS.get(torch.get_autocast_dtype("cuda"), self.autocast_precision)
+            self.gpu_precision = self.autocast_precision
 
     def _copy(self, tensor: Any) -> Any:
         self.seen_gpu = tensor.device
         if tensor not in self._copies:
+            if isinstance(tensor, torch.nn.Parameter):
+                self.record_weights([tensor])
             with torch.inference_mode(False):  # a later call may use it outside of that mode
                 self._copies[tensor] = self.place(tensor.detach(), "cpu")
         return self._copies[tensor]
@@ -89,7 +115,8 @@ class CallsInMode:
         self._mode = mode
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        with skip_compilation(), self._mode:
+        # `predict` may have entered autocast for another model, which the mode must not take for this one's.
+        with skip_compilation(), torch.autocast("cuda", torch.float16, enabled=False), self._mode:
             return self.__wrapped__(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:

@@ -217,6 +217,7 @@ def _move_to_cpu(definition: Definition) -> Definition:
         if model.kind is Kind.TABULAR or not (has_gpu() or is_half_module):
             return model
         mode = CpuMode(widens_halves=is_half_module or model.kind is Kind.CALLABLE)
+        mode.record_weights(model.original.parameters() if model.kind is Kind.TORCH else ())
         return replace(model, model=CallsInMode(model.model, mode), mode=mode)
 
     def move_function(function: Any) -> Any:

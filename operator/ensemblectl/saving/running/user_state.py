@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
-from ensemble_runtime.functions.predict.whole import WholeFunction
 from ensemblectl.saving.packing.user_code import is_user_module, list_names
 from ensemblectl.saving.reading.definition import Definition
 
@@ -110,7 +109,7 @@ def _may_cache_tensors(value: object) -> bool:
     """Return whether an object is the user's, a torch module, or a wrapper around one, such as a pipeline."""
     parts = [value, *getattr(value, "__dict__", {}).values()]
     has_module = any(isinstance(part, sys.modules["torch"].nn.Module) for part in parts)
-    return has_module or isinstance(value, SimpleNamespace | WholeFunction) or _is_user_class(type(value))
+    return has_module or isinstance(value, SimpleNamespace) or _is_user_class(type(value))
 
 
 def _clear_if_filled(function: Any, misses: int) -> None:

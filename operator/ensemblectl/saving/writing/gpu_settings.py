@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.config.formats import SAVED_TORCH_CLASS
 from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.gpu_state import read_tf32_flags
+from ensemblectl.saving.writing.settings.edits import Tree, get_value
 
 
 def list_gpu_members(manifest: Any) -> set[str]:
@@ -26,22 +29,28 @@ def is_eager_torch(member: dict[str, Any]) -> bool:
     return bool(member["model"].get("className") == SAVED_TORCH_CLASS)
 
 
-def choose_precision(model: Model, *, is_eager: bool) -> Precision:
-    """Return a member's `precision`. An export was made in FP32, whereas eager code keeps its own autocast."""
-    if is_eager and model.mode is not None and model.mode.autocast_precision is not None:
-        return model.mode.autocast_precision
+def allows_gpus(*manifests: Tree) -> bool:
+    """Return whether the first of these manifests that sets `devices.kinds` allows GPUs."""
+    for manifest in manifests:
+        kinds = get_value(manifest, ("spec", "devices", "kinds"))
+        if isinstance(kinds, list):
+            return DeviceKind.GPU.value in [str(kind).upper() for kind in kinds]
+    return True
+
+
+def describe_precisions(models: Sequence[Model]) -> dict[str, str]:
+    """Return a line of the report for each member that computes in 16 bits."""
+    descriptions = {}
+    for model in models:
+        precision = choose_precision(model)
+        if not precision.full:
+            descriptions[model.name] = f"precision {precision.value}, as on your GPU"
+    return descriptions
+
+
+def choose_precision(model: Model) -> Precision:
+    """Return a member's `precision`. Its file is in FP32, and its cell converts it."""
+    if model.mode is not None and model.mode.gpu_precision is not None:
+        return model.mode.gpu_precision
     uses_torch = model.kind is Kind.TORCH or model.needed_mode is not None
     return Precision.FP32_STRICT if uses_torch and not any(read_tf32_flags()) else Precision.FP32
-
-
-def read_tf32_flags() -> tuple[bool, bool]:
-    """Return whether TF32 is allowed in matrix products, and in cuDNN."""
-    backends = sys.modules["torch"].backends
-    return _allows_tf32(backends.cuda.matmul), _allows_tf32(backends.cudnn)
-
-
-def _allows_tf32(backend: Any) -> bool:
-    try:
-        return bool(backend.allow_tf32)
-    except RuntimeError:  # the user has set it through the interface of torch 2.9
-        return bool(getattr(backend, "conv", backend).fp32_precision == "tf32")

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.backends.python import ENTRY_FILE
-from ensemble_runtime.config import DeviceKind, ModelFormat, TensorSpec
+from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.config.formats import SAVED_CLASS, SAVED_TORCH_CLASS
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.archive import write_archive
@@ -20,6 +20,7 @@ from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.prober import Prober, silence_output
 from ensemblectl.saving.tensors.signature import Signature
@@ -28,7 +29,7 @@ from ensemblectl.saving.writers.causes import describe_failure
 from ensemblectl.saving.writers.onnx_files import write_keras
 from ensemblectl.saving.writers.sizes import list_other_sizes, run_examples
 from ensemblectl.saving.writers.stored import NOT_ACCELERATED, Example, StoredMember, Task, UnsuitableError
-from ensemblectl.saving.writing.gpu_settings import choose_precision, read_tf32_flags
+from ensemblectl.saving.writing.gpu_settings import choose_precision
 
 _NETWORK_EXAMPLES = 8
 _MAX_CAUSES = 2
@@ -64,7 +65,7 @@ def store_member(
         for write in _list_writers(task):
             try:
                 with silence_output():  # some examples are synthetic
-                    return _add_precision(write(), task.model, is_eager=False)
+                    return _add_precision(write(), task.model)
             except Exception as error:  # exporters and model libraries raise arbitrary exceptions
                 # A later exporter fails for the same reason in its own terms. Our own checks add something.
                 if not causes or isinstance(error, UnsuitableError):
@@ -72,14 +73,14 @@ def store_member(
                 _remove(set(folder.iterdir()) - existing)
     except UnsuitableError as error:
         causes.append(str(error))
-    stored = _add_precision(_write_python_member(task), task.model, is_eager=True)
+    stored = _add_precision(_write_python_member(task), task.model)
     manner = "eagerly in torch, on CPUs or GPUs" if _is_torch_code(task.model) else "as plain Python on a CPU"
     cause = "; ".join(list(dict.fromkeys(causes))[:_MAX_CAUSES]) or "it is a Python callable"
     return replace(stored, warnings=[f"runs {manner}, and is not accelerated: {cause}", *stored.warnings])
 
 
-def _add_precision(stored: StoredMember, model: Model, *, is_eager: bool) -> StoredMember:
-    return replace(stored, settings={**stored.settings, "precision": choose_precision(model, is_eager=is_eager)})
+def _add_precision(stored: StoredMember, model: Model) -> StoredMember:
+    return replace(stored, settings={**stored.settings, "precision": choose_precision(model)})
 
 
 def _is_torch_code(model: Model) -> bool:
@@ -101,6 +102,8 @@ def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
         raise UnsuitableError(f"it is called for one record at a time, because its {part} not fit rows of tensors")
     if task.layout.call.needs_autograd:
         raise UnsuitableError("its forward pass computes gradients")
+    if task.model.is_network and choose_precision(task.model) is Precision.BF16:
+        raise UnsuitableError("it computes in BF16, to which ONNX Runtime cannot convert a graph")
     if task.model.kind is Kind.TORCH:
         try:
             from ensemblectl.saving.writers import networks  # it imports torch
@@ -177,7 +180,7 @@ def _write_python_member(task: Task) -> StoredMember:
         outputs={spec.name: (spec.datatype.value, list(spec.shape)) for spec in task.outputs},
     )
     if is_torch:
-        has_autocast = not choose_precision(task.model, is_eager=True).full
+        has_autocast = task.model.mode is not None and task.model.mode.autocast_precision is not None
         source += _TORCH_SOURCE.format(tf32_flags=read_tf32_flags(), has_autocast=has_autocast)
     path = task.make_path(".zip")
     write_archive(path, pickled.header, task.layout, pickled.content, **{ENTRY_FILE: source})

@@ -54,7 +54,8 @@ class FolderWriter:
             stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS, plain))
             for warning in stored[-1].warnings:
                 names_by_warning.setdefault(warning, []).append(model.name)
-        warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
+        if self.observation.gpu is None:  # otherwise the only member stands for the workers, and never computes
+            warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
         return stored
 
     def write_spec(
@@ -69,6 +70,8 @@ class FolderWriter:
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
         if self.observation.has_list_records:
             spec["transforms"][0]["options"]["listRecords"] = True
+        if self.observation.gpu is not None:
+            spec["transforms"][0]["options"]["gpu"] = self.observation.gpu.model_dump(by_alias=True)
         originals = self._write_originals(spec["members"], warnings)
         if originals is not None:
             spec["transforms"][0]["files"][ORIGINALS_ROLE] = originals

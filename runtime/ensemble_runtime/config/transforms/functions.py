@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
+from ensemble_runtime.config.base import Schema, optional
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 
 FUNCTIONS_ROLE = "functions"
@@ -11,6 +12,13 @@ RESULTS_ROLE = "results"
 ORIGINALS_ROLE = "originals"
 LIST_KEY = "input"
 """The key of each record that is a bare list."""
+
+
+class GpuNeeds(Schema):
+    """What a worker of `predict` needs of its GPU. `save` measures it on the records of `data`."""
+
+    memory_mib: int = Field(ge=1, le=2**20, description="The weights and the peak of a record, without the context.")
+    record_ms: float = Field(gt=0, le=86_400_000, description="The time of a record, from which the rate is predicted.")
 
 
 class FunctionsOptions(TransformOptions):
@@ -35,6 +43,7 @@ class FunctionsOptions(TransformOptions):
     sent_records: bool = Field(False, description="The functions get the records of a JSON request as they were sent.")
     exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
     list_records: bool = Field(False, description="Each record is a bare list, which the only input holds.")
+    gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
@@ -44,6 +53,8 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("`postprocess` needs `outputs`; save the ensemble again")
         if self.batched and (self.predict or self.sent_records):
             raise ValueError("`batched` excludes `predict` and `sentRecords`; save the ensemble again")
+        if self.gpu is not None and not self.predict:
+            raise ValueError("`gpu` needs `predict`; remove it")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)
 
     @property

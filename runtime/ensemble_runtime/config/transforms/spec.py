@@ -177,6 +177,13 @@ def runs_records(ensemble: Transformable) -> bool:
     return options is not None and not options.batched and len(ensemble.transforms or ()) == 1
 
 
+def has_gpu_function(ensemble: Transformable) -> bool:
+    """Return whether a saved `predict` has GPU code of its own. It parses nothing, for the scheduler's sake."""
+    first = ensemble.transforms[0] if ensemble.transforms else None
+    is_saved = first is not None and first.type == FunctionsOptions.type_name
+    return first is not None and is_saved and (first.options or {}).get("gpu") is not None
+
+
 def can_run_in_place(ensemble: Transformable) -> bool:
     """Return whether the workers could compute the members themselves, because no setting needs the combiner."""
     options = find_functions_options(ensemble)
@@ -253,6 +260,9 @@ def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
             yield ("transforms", index), message
             return
     yield from _check_member_readers(ensemble)
+    if has_gpu_function(ensemble) and not (can_run_in_place(ensemble) and len(ensemble.members) == 1):
+        message = "its workers replace all cells; remove further members, `hosting`, `quorum` and `partition`"
+        yield ("transforms", 0, "options", "gpu"), message
 
 
 def _check_member_readers(ensemble: Transformable) -> Iterator[FieldError]:

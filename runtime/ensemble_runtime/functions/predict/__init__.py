@@ -7,5 +7,6 @@ calls to the `router`. A member computes a call only if all of these hold, and o
 - The member gets arguments that equal the function's (`arguments` and `routes`).
 - The worker's `Members` choose it. They also decide which calls run on both, to be compared.
 
-`released` loads the folders of release 0.8.0, and `whole` has the member of a function whose own code needs a GPU.
+`devices` keeps a function with GPU code of its own on a GPU. `whole` has the member of a function without planned
+calls, and `released` loads the folders of release 0.8.0.
 """

@@ -18,6 +18,7 @@ from ensemble_runtime.functions.layout import MODELS_KEY
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.originals import OriginalModels
 from ensemble_runtime.functions.predict.batch_guard import BatchGuard
+from ensemble_runtime.functions.predict.devices import prepare_placement
 from ensemble_runtime.functions.predict.released import ProxyUnpickler
 from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
 from ensemble_runtime.functions.predict.routes import list_routes
@@ -68,7 +69,7 @@ class PredictFunction(SavedRecordFunctions):
         assert self.layout.predict is not None
         self._digests = self.layout.predict.digests
         if self._digests:
-            return read_archive(root, 1, Placement(widens_halves=self.layout.predict.widens_halves))[1]
+            return read_archive(root, 1, prepare_placement(self.layout.predict, self.context.device))[1]
         return self._read_released_objects(root)
 
     def _read_released_objects(self, root: zipfile.Path) -> Mapping[str, Any]:

@@ -1,8 +1,8 @@
 """The only member of a function none of whose calls is planned. Pickles name these objects, so they are stored data.
 
-From a machine without a GPU, that member is `stand_for_workers`, and the function runs in the workers as any other.
-Its own code may otherwise need a GPU, which only cells have. The function is then also the member, as in release 0.8.0.
+That member is `stand_for_workers`, and the function runs in the workers as any other.
 
+The rest of this module serves the folders of release 0.8.0, in which the function is also the member.
 `call_whole` then stands in for `predict` in the worker, and calls the `WholeFunction` once. Arguments and results
 travel within an object, so that they are serialized whatever their structure is.
 """

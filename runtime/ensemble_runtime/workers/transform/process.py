@@ -22,6 +22,7 @@ from ensemble_runtime.transforms.records import RecordTransform
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
+from ensemble_runtime.workers.transform.gpu import warn_about_cpu
 from ensemble_runtime.workers.transform.items import ItemRunner
 from ensemble_runtime.workers.transform.program import (
     Program,
@@ -52,7 +53,7 @@ def run_transform_worker(arena: Arena, doorbells: Doorbells, worker: int) -> int
     if version is None:  # it was withdrawn while this process started
         return 0
     with _publishing_errors(arena, worker):
-        program = load_transforms(version, prepare_process(arena))
+        program = load_transforms(version, prepare_process(arena, worker))
     return _serve_with_own_members(program, arena, doorbells, worker)
 
 
@@ -67,9 +68,10 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
     version = arena.versions.read().find_worker_version(worker_set)
     if version is None:
         return None
-    threads = prepare_process(arena)
+    first_worker = arena.transforms.list_set(worker_set)[0]
+    threads = prepare_process(arena, first_worker)
     watch = ForkWatch()
-    with _publishing_errors(arena, arena.transforms.list_set(worker_set)[0]):
+    with _publishing_errors(arena, first_worker):
         program = load_transforms(version, threads)
         obstacle = watch.find_obstacle()
         shares_members = can_share_members(program)
@@ -118,6 +120,7 @@ def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker:
         _prepare_for_children()
     # All workers of a set load the same files. One that restarts must not take a serving replica down.
     if worker % table.count == 0 and not table.was_ready[worker]:
+        warn_about_cpu(config)
         with _publishing_errors(arena, worker):
             _check_program(program, arena)
 

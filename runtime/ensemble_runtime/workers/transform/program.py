@@ -21,6 +21,7 @@ from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.records import find_predict_function
 from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.workers.prediction_process import create_instance
+from ensemble_runtime.workers.transform.gpu import bind_worker
 
 
 @dataclass(frozen=True)
@@ -38,9 +39,16 @@ class Program:
         return PROVISIONAL_VARIABLE in os.environ and self.version.number == 0
 
 
-def prepare_process(arena: Arena) -> int:
-    """Keep this process off the GPUs and size its thread pools. Return the cores that its transforms may use."""
-    hide_gpus()
+def prepare_process(arena: Arena, worker: int) -> int:
+    """Give a worker its planned GPU or none, and size its thread pools. Return the cores that its transforms may use.
+
+    Raises:
+        DeviceUnavailableError: See `bind_worker`.
+    """
+    if arena.config.has_gpu_workers:
+        bind_worker(arena.config, worker % arena.transforms.count)
+    else:
+        hide_gpus()
     if runs_records(arena.config):  # their concurrency comes from processes, and a pool would not survive a fork
         limit_threads(1)
         return 1
@@ -57,7 +65,8 @@ def load_transforms(version: LiveVersion, threads: int) -> Program:
     Raises:
         EnsembleError: A transform cannot be loaded.
     """
-    return Program(version, load_chain(version.config, version.models, threads=threads))
+    device = "cuda" if version.config.has_gpu_workers else "cpu"
+    return Program(version, load_chain(version.config, version.models, threads=threads, device=device))
 
 
 def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program:

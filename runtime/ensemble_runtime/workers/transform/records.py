@@ -22,6 +22,7 @@ from ensemble_runtime.shm.transform_table import TransformTable
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.records import UNKNOWN_CATEGORIES, Outcome, RecordTransform, RunContext
 from ensemble_runtime.workers.transform.cell_members import CellMembers, TaskDropped
+from ensemble_runtime.workers.transform.gpu import check_context
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
 from ensemble_runtime.workers.transform.local_members import LocalMembers
 from ensemble_runtime.workers.transform.session import WorkerSession
@@ -45,6 +46,7 @@ class RecordRunner:
         self._transform = transform
         self._session = session
         self._keeps_outputs = keeps_outputs(config)
+        self._has_gpu = config.has_gpu_workers
         self._commands = flatten.from_iterable(session.receive())
         guards = MemberGuards(config, table, session.worker)
         self._members: GuardedMembers
@@ -56,7 +58,11 @@ class RecordRunner:
             self._members = CellMembers(guards, session, self._commands, transform.context.parts.inputs, sampled)
 
     def serve(self) -> None:
-        """Run each task, until the gateway has gone."""
+        """Run each task, until the gateway has gone.
+
+        Raises:
+            DeviceUnavailableError: A record has broken the CUDA context, so the process must be replaced.
+        """
         for command in self._commands:
             if not isinstance(command, Start):  # the gateway has dropped a task that had already ended
                 continue
@@ -66,6 +72,8 @@ class RecordRunner:
             except TaskDropped:
                 reply = Dropped(command.task)
             self._session.send(reply)
+            if self._has_gpu and isinstance(reply, Failed):
+                check_context()
 
     def _run_task(self, start: Start) -> Reply:
         """Run the records of a task, and return the reply that ends it."""
@@ -90,6 +98,8 @@ class RecordRunner:
         outcomes: dict[int, Tensors | EnsembleError] = {}
         report_time = time.monotonic() + _REPORT_SECONDS
         for position, outcome in enumerate(self._transform.run_group(start.group, context)):
+            if self._has_gpu and isinstance(outcome, Exception):
+                check_context()  # if it raises, each record starts again alone
             outcomes[position] = self._describe_outcome(start, outcome)
             self._members.position = position + 1
             has_further_records = position + 1 < len(start.group)

@@ -131,7 +131,7 @@ assert parallel.module.positions is None
 torch.backends.cuda.matmul.allow_tf32 = True
 ensemblectl.save("tf32", {"wrappers": members["wrappers"]}, data=records[:2], verify=False)
 torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = False
-ensemblectl.save("strict", {"half": members["half"]}, data=records[:2], verify=False)
+ensemblectl.save("strict", {"recurrent": members["recurrent"]}, data=records[:2], verify=False)
 
 rejection = None
 try:

@@ -1,6 +1,7 @@
-"""Saves one GPU function with its folds as members, and without members. It stores the results for other records."""
+"""Saves functions that use a GPU in different ways, and stores their reports and their results for other records."""
 
 import json
+import os
 from pathlib import Path
 
 import torch
@@ -9,34 +10,85 @@ from torch import nn
 import ensemblectl
 
 torch.manual_seed(0)
+records = [{"x": row} for row in torch.randn(5, 4).tolist()]
+outcome = {"records": records[3:]}
+
+
+def save(name, members, function, *, verify=False, **options):
+    weights = read_weights()
+    report = ensemblectl.save(name, members, predict=function, data=records[:3], verify=verify, **options)
+    assert read_weights() == weights
+    fields = ("formats", "calls", "placement", "warnings", "devices")
+    outcome[name] = {field: getattr(report, field) for field in fields} | {"results": list(map(function, records[3:]))}
+
+
+def read_weights():
+    return [(tensor.device, tensor.tolist()) for tensor in nn.ModuleList(folds.values()).state_dict().values()]
+
+
+class AnyDevice(nn.Linear):
+    def forward(self, rows):
+        with torch.autocast(rows.device.type):
+            return super().forward(rows).float()
+
+
 folds = {
     "parallel": nn.DataParallel(nn.Linear(4, 3).cuda()).eval(),
     "moved": nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)).eval(),
+    "half": nn.Linear(4, 3).cuda().half().eval(),
+    "brain": nn.Linear(4, 3).cuda().eval(),
+    "inside": AnyDevice(4, 3).cuda().eval(),
+    "full": nn.Linear(4, 3).cuda().eval(),
 }
 
 
 @torch.no_grad()
-def predict(record):
+def blend(record):
     rows = torch.tensor([record["x"]]).cuda()
     with torch.autocast("cuda", torch.float16):
-        scores = [fold.cuda()(rows).float() for fold in folds.values()]
-    return torch.cat(scores).mean(dim=0).cpu().tolist()
+        scores = [folds[name].cuda()(rows) for name in ("parallel", "moved")]
+    with torch.autocast("cuda", torch.bfloat16):
+        scores.append(folds["brain"](rows))
+    scores += [folds["half"](rows.half()), folds["inside"](rows), folds["full"](rows)]
+    return torch.cat([each.float() for each in scores]).mean(dim=0).cpu().tolist()
 
 
-def read_weights():
-    return [(tensor.device, tensor.tolist()) for tensor in nn.ModuleDict(folds).state_dict().values()]
+save("split", folds, blend)
+
+fold = nn.Linear(4, 3).cuda().eval()
+detector = nn.Linear(4, 4).cuda().half().eval()
+spare = nn.Embedding(2**15, 2**10).cuda()  # 128 MiB, which no record of the sample reads
 
 
-records = [{"x": row} for row in torch.randn(5, 4).tolist()]
-weights = read_weights()
-split = ensemblectl.save("split", folds, predict=predict, data=records[:3], verify=False)
-assert split.formats == dict.fromkeys(folds, "ONNX"), split
-assert set(split.calls.values()) == {"its calls are planned"}, split
-assert read_weights() == weights
+@torch.no_grad()
+def detect(record):
+    rows = torch.tensor([record["x"]]).cuda()
+    if record["x"][0] > 100:
+        Path(os.environ["STUB_CUDA_FAULT"]).touch()
+        rows += spare.weight[0, :4]
+    region = detector(rows.half())
+    if "DEVICE_LOG" in os.environ:
+        with Path(os.environ["DEVICE_LOG"]).open("a") as log:
+            print(region.device.type, region.dtype, file=log)
+    return fold(region.float())[0].tolist()
 
-results = list(map(predict, records[3:]))
-weights = read_weights()
-settings = {"spec": {"devices": {"kinds": ["GPU"]}}}
-ensemblectl.save("whole", {}, predict=predict, data=records[:3], verify=False, manifest=settings)
-assert read_weights() == weights
-Path("outcome.json").write_text(json.dumps({"records": records[3:], "results": results}))
+
+save("saved", {"fold": fold}, detect, verify=True)
+
+
+@torch.no_grad()
+def filter_volume(record):
+    volume = torch.tensor(record["x"]).cuda().expand(2**19, 4).clamp(min=0)
+    return fold(volume[:1])[0].tolist()
+
+
+def take_gradients(record):
+    rows = torch.tensor([record["x"]], device="cuda", requires_grad=True)
+    return torch.autograd.grad(fold(rows).sum(), rows)[0][0].tolist()
+
+
+save("volume", {"fold": fold}, filter_volume)
+save("gradients", {"fold": fold}, take_gradients)
+save("only-cpus", {"fold": fold}, filter_volume, manifest={"spec": {"devices": {"kinds": ["CPU"]}}})
+save("no-gpu", {}, lambda record: sum(record["x"]))
+Path("outcome.json").write_text(json.dumps(outcome))

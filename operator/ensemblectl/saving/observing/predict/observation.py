@@ -15,7 +15,6 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.functions.predict.methods import CALL
-from ensemble_runtime.functions.predict.whole import WholeFunction, call_whole
 from ensemblectl.saving.errors import DependenceError, SaveError
 from ensemblectl.saving.observing.cases import limit_cases
 from ensemblectl.saving.observing.clock import find_clock_use
@@ -23,6 +22,7 @@ from ensemblectl.saving.observing.independence import extend_categories
 from ensemblectl.saving.observing.keys import describe_keys
 from ensemblectl.saving.observing.nulls import choose_nulls
 from ensemblectl.saving.observing.observation import Observation, SampleBudget, Workspace
+from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.cases import CaseRecorder
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.independence import check_batches
@@ -31,7 +31,6 @@ from ensemblectl.saving.observing.predict.results import compare_results, comput
 from ensemblectl.saving.observing.predict.tracing import ProgramCopy, Tracer
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
-from ensemblectl.saving.packing.pickling import has_gpu_library
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.running.plain import PlainEnsemble, Run, measure_flats
@@ -69,28 +68,31 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
     with record_opened_files(get_captures().paths):
         expected = _run_reference(workspace, definition)
 
-    reason = "`members` names no model"
-    if definition.models:
+    use = devices.find_gpu_use(workspace, definition, len(expected))
+    kept_use = use if workspace.allows_gpus else None
+
+    reason = devices.explain_own_gpu_work(kept_use) if definition.models else "`members` names no model"
+    if reason is None:
         # The members must be built from the models as they are pickled, and the function may have changed them.
         current = replace(definition, models=read_models({model.name: model.original for model in definition.models}))
+        devices.keep_precisions(current.models, kept_use)
         cleanup.enter_context(preserve_user_state(current))
         try:
-            return _observe(workspace, current, expected)
+            observation = _observe(workspace, current, expected)
         except DependenceError:
             raise
         except SaveError as error:
             reason = str(error)
+        else:
+            reason = devices.explain_unplanned_gpu_work(kept_use, observation.planned_models)
+            if reason is None:
+                return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
-    if not has_gpu_library():
-        observation = _observe(workspace, replace(definition, models=()), expected)
-        return replace(observation, calls={_WHOLE: f"every model runs as it is, because {reason}"})
-
-    assert definition.combine is not None
-    function = WholeFunction(definition.combine)
-    whole = replace(definition, models=read_models({_WHOLE: function}), combine=partial(call_whole, function))
-    cleanup.enter_context(preserve_user_state(whole))
-    observation = _observe(workspace, whole, expected)
-    return replace(observation, calls={_WHOLE: f"served whole, as one member that may use a GPU, because {reason}"})
+    observation = _observe(workspace, devices.describe_program(definition, use), expected)
+    if kept_use is not None:
+        return devices.place_on_gpus(observation, kept_use, reason)
+    observation = replace(observation, calls={_WHOLE: f"every model runs as it is, because {reason}"})
+    return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
 
 def _run_reference(workspace: Workspace, definition: Definition) -> list[Result]:
@@ -121,9 +123,9 @@ def _run_reference(workspace: Workspace, definition: Definition) -> list[Result]
 
 def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result]) -> Observation:
     """Raise `SaveError` with the reason, if `base` has models and no member can compute any of their calls."""
-    assert base.combine is not None
+    assert base.combine is not None and base.predict is not None
     try:
-        program = ProgramCopy(base.combine, base.models)
+        program = ProgramCopy(base.combine, base.models, widens_halves=base.predict.widens_halves)
     except Exception as error:  # loading runs the methods of the user's objects
         raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
     started = time.monotonic()
@@ -164,6 +166,7 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result])
         cases=cases,
         originals=base.models,
         calls=_describe_calls(plain, recorder.original_calls, obstacles),
+        planned_models={member.pattern.call.model for member in members}.difference(obstacles),
     )
 
 

@@ -158,6 +158,8 @@ def _choose_model(model: Model, call: PlannedCall, exchanges: Sequence[Exchange]
         return model
     method = getattr(model.original, call.method)
     (bound,) = read_models({model.name: partial(method, **call.options) if call.options else method})
+    if bound.mode is not None and model.mode is not None and model.mode.gpu_precision is not None:
+        bound.mode.keep_precision(model.mode.gpu_precision)
     return bound if _reproduces(bound, exchanges) else None
 
 

@@ -40,10 +40,10 @@ class TracedCall:
 class ProgramCopy:
     """`predict` and its models, from their pickle. They share no object with the user's."""
 
-    def __init__(self, function: Callable[[Any], Any], models: Sequence[Model]) -> None:
+    def __init__(self, function: Callable[[Any], Any], models: Sequence[Model], *, widens_halves: bool) -> None:
         """Raise `SaveError` if the function cannot be pickled."""
         self.originals = {model.name: model for model in models}
-        self.widens_halves = any(model.widens_halves for model in models)
+        self.widens_halves = widens_halves or any(model.widens_halves for model in models)
         pickled = pickle_objects("function 'predict'", {"predict": function}, (), members=models, keeps_models=True)
         placement = Placement(widens_halves=self.widens_halves)
         self._placement = placement if pickled.header.had_gpu or placement != ON_CPU else None

@@ -56,7 +56,7 @@ def run_own_models(
 
     mode = plain.definition.functions_mode
     if mode is not None and mode.has_changed_calls:
-        warnings.append("the functions use a GPU, but are checked and served on the CPU; only members run on GPUs")
+        warnings.append("the functions use a GPU, but are checked and served on the CPU; save one `predict` to keep it")
     return own_outputs
 
 

@@ -1,0 +1,132 @@
+"""Decides where the GPU work of a `predict` is served, and describes that for the report.
+
+Nearly every function moves tensors to its models' GPU, and averages their outputs there. That much runs as fast on a
+CPU, where many cheap workers fill the batches of the members' cells. Any more keeps the whole function on a GPU.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ensemble_runtime.config import Precision
+from ensemble_runtime.config.transforms.functions import GpuNeeds
+from ensemble_runtime.functions.layout import GpuLayout
+from ensemblectl.messages import format_names
+from ensemblectl.saving.observing.observation import Observation, Workspace
+from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.reading.definition import Definition, Model
+from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags
+from ensemblectl.saving.running.plain import PlainEnsemble
+
+if TYPE_CHECKING:
+    from ensemblectl.saving.observing.predict.gpu_use import GpuUse
+
+_MAX_LIGHT_VALUES = 2**20
+"""A record's own operators may process so many values on a CPU, which is a few passes over a photo of 224 x 224."""
+_MEMORY_HEADROOM = 1.25
+"""torch's allocator fragments its memory."""
+_MEMORY_STEP_MIB = 64
+"""The memory is rounded up to this, and gets one more step for the workspaces of cuBLAS."""
+
+
+def find_gpu_use(workspace: Workspace, definition: Definition, count: int) -> GpuUse | None:
+    """Return what the first records compute on GPUs, or None if they use none."""
+    torch = sys.modules.get("torch")
+    if torch is None or not torch.cuda.is_initialized():
+        return None
+    from ensemblectl.saving.observing.predict.gpu_use import observe_gpu_use  # it imports torch
+
+    workspace.progress.show("observing the use of the GPU")
+    assert definition.combine is not None
+    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
+    records = [partial(compute, workspace.sample.take([row])) for row in range(count)]
+    use = observe_gpu_use(definition.combine, {model.name: model.original for model in definition.models}, records)
+    return use if use.devices else None
+
+
+def explain_own_gpu_work(use: GpuUse | None) -> str | None:
+    """Return why the function's own code needs a GPU, or None."""
+    if use is None:
+        return None
+    if use.is_opaque:
+        return "its operators cannot be observed"
+    if use.has_own_weights:
+        return "a model that `members` does not name runs on the GPU"
+    if use.own_values > _MAX_LIGHT_VALUES:
+        return f"its own code processes {use.own_values:,} values of a record on the GPU"
+    return None
+
+
+def explain_unplanned_gpu_work(use: GpuUse | None, planned: Iterable[str]) -> str | None:
+    """Return why a named model would leave its GPU, or None. All calls of the `planned` models have members."""
+    unplanned = [] if use is None else sorted(use.models.difference(planned))
+    return f"calls of {format_names(unplanned)} run on the GPU, and fit no member" if unplanned else None
+
+
+def keep_precisions(models: Sequence[Model], use: GpuUse | None) -> None:
+    """Record the precision of each model's calls, which autocast around them may have chosen."""
+    for model in models:
+        if use is not None and model.mode is not None and model.name in use.precisions:
+            model.mode.keep_precision(use.precisions[model.name])
+
+
+def describe_program(definition: Definition, use: GpuUse | None) -> Definition:
+    """Return the definition of a function without members, with the state in which it has used its GPUs."""
+    assert definition.predict is not None
+    changes = {}
+    if use is not None:
+        gpu = GpuLayout(tf32_flags=read_tf32_flags(), uses_other_gpus=use.devices != {0})
+        changes = {"gpu": gpu, "widens_halves": bool(use.precisions)}
+    return replace(definition, models=(), predict=definition.predict.model_copy(update=changes))
+
+
+def place_on_gpus(observation: Observation, use: GpuUse, reason: str) -> Observation:
+    """Return the observation of a function without members, whose workers run on GPUs."""
+    (placeholder,) = observation.plain.definition.models
+    assert placeholder.mode is not None
+    placeholder.mode.seen_gpu = "cuda"  # it becomes a torch member, which the planner may put on a GPU
+    if use.precisions:  # the checks take their tolerance from it
+        placeholder.mode.keep_precision(min(use.precisions.values(), key=lambda each: each is Precision.FP16))
+
+    steps = math.ceil(_MEMORY_HEADROOM * use.memory_bytes / 2**20 / _MEMORY_STEP_MIB) + 1
+    needs = GpuNeeds(memory_mib=steps * _MEMORY_STEP_MIB, record_ms=float(f"{1000 * use.record_seconds:.2g}"))
+    placement = (
+        f"the workers run on GPUs with all models, in your own precision, because {reason}; each gets "
+        f"{needs.memory_mib:,} MiB beside its CUDA context"
+    )
+    return replace(observation, gpu=needs, placement=placement, warnings=[*observation.warnings, *_warn_of_libraries()])
+
+
+def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: bool) -> Observation:
+    """Return the observation with a description of the devices, and a warning for all that leaves a GPU."""
+    warnings = [*observation.warnings, *_warn_of_libraries()]
+    if use is None:
+        return replace(observation, warnings=warnings)
+    if not allows_gpus:
+        warnings.append("function 'predict' uses a GPU, but runs on CPUs, because `devices.kinds` allows no GPU")
+        return replace(observation, warnings=warnings)
+
+    moved = "any call that does not fit its member"
+    if use.own_operators:
+        operators = format_names(name for name, _ in use.own_operators.most_common())
+        moved = f"its own operators ({operators}; {use.own_values:,} values a record), and {moved},"
+    warnings.append(
+        f"function 'predict': {moved} move from the GPU to the CPU; to keep all on the GPU, without batches across "
+        "records, pass no `members`"
+    )
+    names = format_names(sorted(use.models))
+    placement = f"the workers run on CPUs, and the calls of {names} go to cells, which batch them on GPUs"
+    return replace(observation, placement=placement, warnings=warnings)
+
+
+def _warn_of_libraries() -> list[str]:
+    remedy = "only the GPU code of torch is observed and kept on a GPU"
+    return [
+        f"{name} may have used a GPU here, and may be served on the CPU; {remedy}"
+        for name in list_other_gpu_libraries()
+    ]

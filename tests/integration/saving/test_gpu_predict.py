@@ -1,0 +1,101 @@
+"""A saved `predict` keeps its GPU and its precision. It runs on the stub driver, which shows no speed."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import ensemblectl
+from support.gpu import stub_libraries
+from support.notebooks import run_notebook
+from support.saving import post_record, read_spec, serve
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the stub computes each operator twice, in Python
+
+
+@pytest.fixture(scope="module")
+def gpu_variables(tmp_path_factory):
+    return stub_libraries.environment(tmp_path_factory.mktemp("stubs"))
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory, gpu_variables):
+    folder = tmp_path_factory.mktemp("notebook")
+    run_notebook(Path(__file__).with_name("notebooks") / "gpu_predict.py", folder, variables=gpu_variables)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def outcome(folder):
+    return json.loads((folder / "outcome.json").read_text())
+
+
+def read_gpu_option(saved):
+    return read_spec(saved / "ensemble.yaml")["transforms"][0]["options"].get("gpu")
+
+
+def test_members_alone_get_cells_in_their_own_precision(folder, outcome):
+    members = read_spec(folder / "split/ensemble.yaml")["members"]
+    precisions = {member["name"]: member.get("precision", "FP32") for member in members}
+    halves = dict.fromkeys(["parallel", "moved", "half", "inside"], "FP16")
+    assert precisions == halves | {"brain": "BF16", "full": "FP32"}
+
+    report = outcome["split"]
+    assert report["formats"] == dict.fromkeys(precisions, "ONNX") | {"brain": "Python"}
+    assert set(report["calls"].values()) == {"its calls are planned"}
+    assert read_gpu_option(folder / "split") is None
+    assert report["placement"].startswith("the workers run on CPUs")
+    assert [text for text in report["warnings"] if re.search("mean.*from the GPU to the CPU", text)]
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"), [("saved", "does not name"), ("volume", "values of a record"), ("gradients", "gradients")]
+)
+def test_gpu_work_outside_the_members_keeps_the_workers_on_gpus(folder, outcome, name, cause):
+    assert read_gpu_option(folder / name) is not None
+    assert outcome[name]["placement"].startswith("the workers run on GPUs")
+    assert cause in outcome[name]["placement"]
+
+
+def test_gpu_memory_covers_the_weights_of_another_branch_but_not_of_another_function(folder):
+    assert read_gpu_option(folder / "saved")["memoryMib"] > 128 + 64
+    assert read_gpu_option(folder / "volume")["memoryMib"] == 128
+
+
+def test_function_leaves_its_gpu_only_with_a_warning(folder, outcome):
+    assert read_gpu_option(folder / "only-cpus") is None
+    assert outcome["only-cpus"]["formats"] == {"fold": "ONNX"}
+    assert [text for text in outcome["only-cpus"]["warnings"] if "allows no GPU" in text]
+
+    assert read_gpu_option(folder / "no-gpu") is None
+    assert not outcome["no-gpu"]["placement"]
+
+
+@pytest.mark.parametrize("name", ["split", "saved"])
+def test_folder_serves_without_a_gpu(folder, outcome, name, capfd):
+    with ensemblectl.Ensemble.load(folder / name / "ensemble.yaml") as ensemble:
+        served = ensemble.predict(outcome["records"])["prediction"]
+    np.testing.assert_allclose(served.tolist(), outcome[name]["results"], atol=1e-2)
+    assert ("may be far slower" in capfd.readouterr().err) == (name == "saved")
+
+
+def test_workers_compute_on_their_gpu_and_are_replaced_if_they_lose_it(
+    folder, outcome, gpu_variables, tmp_path, monkeypatch, new_interpreters
+):
+    assert outcome["saved"]["devices"][0].startswith("GPU")
+    log = tmp_path / "devices"
+    variables = gpu_variables | {"DEVICE_LOG": str(log), "STUB_CUDA_FAULT": str(tmp_path / "fault")}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    with serve(folder / "saved/ensemble.yaml") as (url, _):
+        log.write_text("")
+        for _ in range(2):  # once for each worker
+            assert post_record(url, {"x": [101, 0, 0, 0]}).status_code == 500
+        served = [post_record(url, record).json()["predictions"][0] for record in outcome["records"]]
+    np.testing.assert_allclose(served, outcome["saved"]["results"], atol=1e-6)
+    assert set(log.read_text().splitlines()) == {"cuda torch.float16"}
