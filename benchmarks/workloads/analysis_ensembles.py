@@ -14,7 +14,7 @@ from sklearn.base import clone
 from sklearn.ensemble import RandomForestClassifier, RandomForestRegressor
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression, Ridge
-from sklearn.metrics import balanced_accuracy_score
+from sklearn.metrics import balanced_accuracy_score, roc_auc_score
 from sklearn.naive_bayes import MultinomialNB
 from sklearn.preprocessing import StandardScaler
 
@@ -62,6 +62,12 @@ def draw_choices(classes: int, random: np.random.Generator) -> Data:
     return features, (2.5 * signals + np.linspace(1, 0, classes) + random.gumbel(size=signals.shape)).argmax(axis=1)
 
 
+def draw_rare_choices(classes: int, random: np.random.Generator) -> Data:
+    """Return classes of which the last have about 1% of the rows."""
+    features, signals = _draw_signals(random, 9000, classes)
+    return features, (2.5 * signals + np.linspace(6, 0, classes) + random.gumbel(size=signals.shape)).argmax(axis=1)
+
+
 def draw_texts(shares: tuple[float, ...], random: np.random.Generator) -> Data:
     """Return texts with common words, and with words of their class that are replaced over time."""
     targets = random.choice(len(shares), 4500, p=shares)
@@ -82,6 +88,12 @@ def _format_class(scores: Any) -> dict[str, Any]:
     return {"label": f"class_{scores.argmax()}", "confidence": round(float(scores.max()), 3)}
 
 
+def _count_points(base: int, slope: int, lowest: int, highest: int, scores: Any) -> int:
+    """Return the points of a scorecard, which are linear in the log-odds."""
+    log_odds = np.log((scores[0] + 1e-9) / (scores[1] + 1e-9))
+    return int(np.clip(base + slope * log_odds, lowest, highest))
+
+
 def _list_top_three(scores: Any) -> list[int]:
     return [int(item) for item in np.argsort(-scores)[:3]]
 
@@ -95,8 +107,10 @@ class Ensemble:
     """Two members behind a fitted scaler or vocabulary."""
 
     name: str
+    kind: str
+    """The kind of its result, by which the report groups the ensembles."""
     task: str
-    """One of regression, classes, ranking and texts."""
+    """One of regression, classes, scores, ranking and texts."""
     draw: Callable[[np.random.Generator], Data]
     respond: Callable[[Any], Any] | None = None
     """Turns the members' mean into a result. Without it, the tensor is served."""
@@ -105,9 +119,12 @@ class Ensemble:
 
 
 TUNING = (
-    Ensemble("diabetes, a value", "regression", partial(load_shuffled, datasets.load_diabetes), has_forest=True),
+    Ensemble(
+        "diabetes, a value", "values", "regression", partial(load_shuffled, datasets.load_diabetes), has_forest=True
+    ),
     Ensemble(
         "sales, a rounded count",
+        "rounded",
         "regression",
         partial(draw_amounts, 20, 0.4),
         lambda y: {"units": round(y[0])},
@@ -115,44 +132,201 @@ TUNING = (
     ),
     Ensemble(
         "loans, 3% defaults, a formatted risk",
+        "probabilities",
         "classes",
         partial(draw_events, 0.03),
         _format_risk,
         has_only_boosters=True,
     ),
-    Ensemble("wine, probabilities", "classes", partial(load_shuffled, datasets.load_wine), has_forest=True),
-    Ensemble("tickets, 12 classes with a confidence", "classes", partial(draw_choices, 12), _format_class),
-    Ensemble("products, three ranked IDs", "ranking", partial(draw_choices, 20), _list_top_three, has_forest=True),
-    Ensemble("spam texts, a flag", "texts", partial(draw_texts, (0.85, 0.15)), lambda y: bool(y[1] > 0.5)),
+    Ensemble(
+        "wine, probabilities", "probabilities", "classes", partial(load_shuffled, datasets.load_wine), has_forest=True
+    ),
+    Ensemble("tickets, 12 classes with a confidence", "classes", "classes", partial(draw_choices, 12), _format_class),
+    Ensemble(
+        "products, three ranked IDs", "rankings", "ranking", partial(draw_choices, 20), _list_top_three, has_forest=True
+    ),
+    Ensemble("spam texts, a flag", "classes", "texts", partial(draw_texts, (0.85, 0.15)), lambda y: bool(y[1] > 0.5)),
+    Ensemble(
+        "reviews, 1 to 5 stars",
+        "rounded",
+        "regression",
+        partial(draw_amounts, 2.2, 0.3),
+        lambda y: int(np.clip(round(y[0]), 1, 5)),
+    ),
+    Ensemble(
+        "applicants, 300 to 850 points",
+        "clipped",
+        "scores",
+        partial(draw_events, 0.15),
+        partial(_count_points, 500, 60, 300, 850),
+    ),
+    Ensemble(
+        "rents, within a band",
+        "clipped",
+        "regression",
+        partial(draw_amounts, 900, 0.3),
+        lambda y: float(np.clip(y[0], 600, 1500)),
+        has_forest=True,
+    ),
+    Ensemble(
+        "spare parts, a count",
+        "mostly zero",
+        "regression",
+        partial(draw_amounts, 0.25, 0.5),
+        lambda y: round(y[0]),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "claims, above a deductible",
+        "mostly zero",
+        "regression",
+        partial(draw_amounts, 500, 0.5),
+        lambda y: max(0, y[0] - 900),
+        has_forest=True,
+    ),
+    Ensemble(
+        "borrowers, mostly 850 points",
+        "mostly at a limit",
+        "scores",
+        partial(draw_events, 0.06),
+        partial(_count_points, 580, 110, 300, 850),
+    ),
+    Ensemble(
+        "deliveries, at least 10 days",
+        "mostly at a limit",
+        "regression",
+        partial(draw_amounts, 7, 0.3),
+        lambda y: f"{max(10, round(y[0]))} days",
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "faults, 6 codes",
+        "rare classes",
+        "classes",
+        partial(draw_rare_choices, 6),
+        lambda y: int(y.argmax()),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "complaints, 10 names",
+        "rare classes",
+        "classes",
+        partial(draw_rare_choices, 10),
+        lambda y: "abcdefghij"[y.argmax()],
+        has_forest=True,
+    ),
 )
 HELD_OUT = (
     Ensemble(
         "homes, a formatted price",
+        "values",
         "regression",
         partial(draw_amounts, 3e5, 0.2),
         lambda y: f"${y[0]:,.0f}",
         has_only_boosters=True,
     ),
-    Ensemble("demand, a value", "regression", partial(draw_amounts, 500, 0.5), has_forest=True),
-    Ensemble("fraud, 2% of the rows, probabilities", "classes", partial(draw_events, 0.02), has_only_boosters=True),
+    Ensemble("demand, a value", "values", "regression", partial(draw_amounts, 500, 0.5), has_forest=True),
     Ensemble(
-        "breast cancer, a formatted risk", "classes", partial(load_shuffled, datasets.load_breast_cancer), _format_risk
+        "fraud, 2% of the rows, probabilities",
+        "probabilities",
+        "classes",
+        partial(draw_events, 0.02),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "breast cancer, a formatted risk",
+        "probabilities",
+        "classes",
+        partial(load_shuffled, datasets.load_breast_cancer),
+        _format_risk,
     ),
     Ensemble(
         "digits, a class",
+        "classes",
         "classes",
         partial(load_shuffled, datasets.load_digits),
         lambda y: int(y.argmax()),
         has_forest=True,
     ),
-    Ensemble("offers, three ranked objects", "ranking", partial(draw_choices, 15), _list_offers),
+    Ensemble("offers, three ranked objects", "rankings", "ranking", partial(draw_choices, 15), _list_offers),
     Ensemble(
         "topic texts, 5 classes with a confidence",
+        "classes",
         "texts",
         partial(draw_texts, (0.4, 0.3, 0.15, 0.1, 0.05)),
         _format_class,
     ),
+    Ensemble(
+        "waits, in steps of 5 minutes",
+        "rounded",
+        "regression",
+        partial(draw_amounts, 15, 0.4),
+        lambda y: f"{5 * round(y[0] / 5)} min",
+        has_forest=True,
+    ),
+    Ensemble(
+        "tenants, grades 1 to 10",
+        "rounded",
+        "scores",
+        partial(draw_events, 0.2),
+        partial(_count_points, 5, 1, 1, 10),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "suppliers, 0 to 100 points",
+        "clipped",
+        "scores",
+        partial(draw_events, 0.25),
+        partial(_count_points, 50, 14, 0, 100),
+        has_forest=True,
+    ),
+    Ensemble(
+        "bids, within a band",
+        "clipped",
+        "regression",
+        partial(draw_amounts, 40, 0.4),
+        lambda y: int(np.clip(y[0], 30, 60)),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "returns, a count", "mostly zero", "regression", partial(draw_amounts, 0.6, 0.4), lambda y: {"items": int(y[0])}
+    ),
+    Ensemble(
+        "overtime, in hours",
+        "mostly zero",
+        "regression",
+        partial(draw_amounts, 25, 0.3),
+        lambda y: round(max(0.0, y[0] - 40), 1),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "merchants, mostly 999 points",
+        "mostly at a limit",
+        "scores",
+        partial(draw_events, 0.04),
+        partial(_count_points, 600, 130, 1, 999),
+        has_only_boosters=True,
+    ),
+    Ensemble(
+        "batteries, mostly 100%",
+        "mostly at a limit",
+        "regression",
+        partial(draw_amounts, 140, 0.3),
+        lambda y: min(100, round(y[0])),
+        has_forest=True,
+    ),
+    Ensemble("defects, 8 codes", "rare classes", "classes", partial(draw_rare_choices, 8), lambda y: int(y.argmax())),
+    Ensemble(
+        "intents, 5 names",
+        "rare classes",
+        "classes",
+        partial(draw_rare_choices, 5),
+        lambda y: "abcde"[y.argmax()],
+        has_only_boosters=True,
+    ),
 )
+FIRST_SEEDS = {"tuning": 0, "held-out": 100}
+"""Choose no limit by the held-out half. After a change that its results have prompted, give it unused seeds."""
 
 
 @dataclass(frozen=True)
@@ -279,9 +453,11 @@ def _spoil_output(output: Any, targets: Any, mistake: str) -> Any:
 
 
 def measure_skill(ensemble: Ensemble, targets: Any, output: Any) -> float:
-    """Return the advantage over a trivial prediction, in absolute error, balanced accuracy or reciprocal rank."""
+    """Return the advantage over a trivial prediction, in absolute error, AUC, balanced accuracy or reciprocal rank."""
     if ensemble.task == "regression":
         return float(np.abs(targets - np.median(targets)).mean() - np.abs(targets - output[:, 0]).mean())
+    if ensemble.task == "scores":
+        return float(roc_auc_score(targets, output[:, 1]) - 0.5)
     if ensemble.task != "ranking":
         return float(balanced_accuracy_score(targets, output.argmax(axis=1), adjusted=True))
     weights = 1 / np.arange(1, 4)
