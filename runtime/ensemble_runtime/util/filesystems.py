@@ -16,6 +16,7 @@ from typing import IO, Any
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.logs import redact_passwords
+from ensemble_runtime.util.storage_remedies import suggest_remedy
 
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "abfss")
 STORE_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
@@ -83,7 +84,11 @@ def resolve_filesystem(uri: str, expected: str = "a path", **options: bool) -> t
 
 @contextlib.contextmanager
 def storage_errors(where: str) -> Iterator[None]:
-    """Report any failure as a `StorageError`. Each file system raises the errors of its own client library."""
+    """Report any failure as a `StorageError`, with the remedy for its cause if that is known.
+
+    Each file system raises the errors of its own client library. A bug is converted too, because the writers of the
+    prediction log must outlive it.
+    """
     try:
         yield
     except EnsembleError:
@@ -91,7 +96,9 @@ def storage_errors(where: str) -> Iterator[None]:
     except Exception as error:
         cause = getattr(error, "strerror", None) or type(error).__name__ + ": " + str(error).strip().partition("\n")[0]
         name = redact_uri(where) if "://" in where else where
-        raise StorageError(f"{name}: {redact_passwords(cause)}; check the location and the permissions") from error
+        message = f"{name}: {redact_passwords(cause)}"
+        remedy = suggest_remedy(error)
+        raise StorageError(f"{message}; {remedy}" if remedy else message) from error
 
 
 def publish(filesystem: Any, content: IO[bytes], path: str) -> None:
