@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.inventory.unpinned import is_unpinned
 from ensemble_operator.inventory.usage import compute_pod_requests
@@ -98,7 +99,7 @@ def build_replica_objects(
 
     has_own_node = not is_unpinned(plan.devices)
     objects = []
-    for part, config in build_pod_configs(ensemble, plan, digests, name_pod):
+    for part, config in build_pod_configs(ensemble, plan, digests, name_pod, settings.runtime_release):
         fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(ensemble, part, digests, plan))
         data = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
         data |= {fetch.file: fetch.request for fetch in fetches}
@@ -219,12 +220,13 @@ def build_pod_configs(
     plan: Plan,
     digests: Mapping[str, str],
     pod_name: Callable[[PodPlan], str] = lambda part: f"shard-{part.index}",
+    runtime_release: int = CURRENT_RELEASE,
 ) -> list[tuple[PodPlan, RuntimeConfig]]:
     """Return each pod of a replica with its configuration, the head first."""
     head, *rest = split_plan_by_pod(plan)
     service = make_shards_name(ensemble.metadata.name)
     urls = [(part, f"http://{pod_name(part)}.{service}:{PORT}") for part in rest]
-    shards = ((part, build_shard_config(ensemble, digests, plan, part)) for part in rest)
+    shards = ((part, build_shard_config(ensemble, digests, plan, part, runtime_release)) for part in rest)
     return [(head, build_head_config(ensemble, digests, plan, head, urls)), *shards]
 
 

@@ -30,10 +30,12 @@ from ensemble_operator.manifests.transforms import get_planned_transforms, set_t
 from ensemble_operator.planner import Plan
 from ensemble_runtime import config
 from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Predictions, Remote, RuntimeConfig, Serving
+from ensemble_runtime.config.non_finite import can_pass_non_finite
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.stacking import is_stacked
 
 PORT = 8000
+_FIRST_RELEASE_WITH_NON_FINITE_SHARDS = 9
 _TIMEOUT_FACTOR = 3
 """Unless the manifest sets a timeout, a member counts as hung after this multiple of the plan's slowest batch."""
 
@@ -136,7 +138,7 @@ def _compute_under_load_requests(ensemble: InferenceEnsemble, plan: Plan) -> int
 
 
 def build_shard_config(
-    ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan
+    ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan, runtime_release: int
 ) -> RuntimeConfig:
     """Build the configuration of a shard, which runs its own members and leaves quorum and combination to the head."""
     spec = ensemble.spec
@@ -146,6 +148,7 @@ def build_shard_config(
     predictions, has_kinds = spec.combination.predictions, any(output.kind for output in spec.outputs)
     # The digests in a samples file cover the ensemble's `predictions`.
     needs_predictions = has_kinds or any(member.classes for member in members) or spec.verification is not None
+    passes_non_finite = runtime_release >= _FIRST_RELEASE_WITH_NON_FINITE_SHARDS and can_pass_non_finite(spec)
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(_to_shard_member(m, None if has_kinds else predictions) for m in members),
@@ -156,6 +159,7 @@ def build_shard_config(
         shard=config.Shard(
             token_file=TOKEN_FILE,
             predictions=predictions if needs_predictions else None,
+            passes_non_finite=passes_non_finite or None,
         ),
         serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
             update={"quorum": None, "gateways": None}

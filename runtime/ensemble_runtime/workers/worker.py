@@ -19,6 +19,7 @@ from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite
 from ensemble_runtime.combine.combiner import InlineCombiner
 from ensemble_runtime.config import DeviceKind, TensorSpec
 from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.config.non_finite import can_pass_non_finite
 from ensemble_runtime.engines.call_cost import CallCost
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.validation import check_device
@@ -60,7 +61,6 @@ from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.util.process import read_run_delay
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.instances import CellModel, ModelInstance, list_members
-from ensemble_runtime.workers.non_finite import can_return_non_finite
 from ensemble_runtime.workers.slow_cells import SlowCellGate
 
 _CHEAP_ROW_NS = 8e4
@@ -144,7 +144,6 @@ class Worker:
         self._counters = [arena.counters[each].data for each in self._cells]  # written one word at a time; see `Arena`
         self._flags = arena.requests.flags.data
         self._fixed = config.has_fixed_shapes
-        self._allows_non_finite = can_return_non_finite(config, config.members[self._member])
         self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
         self._gate = SlowCellGate(arena, cell, self._consumer)
         self._backoff = CellBackoff(arena, doorbells, cell, self._gate)
@@ -406,13 +405,19 @@ class Worker:
             self._count_errors(misfits)
 
     def _mark_non_finite(self, entries: Entries, part: Entries, non_finite: NDArray[np.bool_] | None) -> None:
-        if non_finite is not None and not self._allows_non_finite:
+        if non_finite is not None and not self._can_pass_non_finite():
             ends = part[:, ROW_COUNT].cumsum()
             hit = np.logical_or.reduceat(non_finite, (ends - part[:, ROW_COUNT]).astype(np.intp))
             self._mark(entries, part[hit], NOT_FINITE)
             if len(self._cells) == 1:  # for fused groups see `_split_by_member`
                 self._set_error(_format_non_finite_error(self._name))
                 self._counters[0][ERRORS] += int(hit.sum())
+
+    def _can_pass_non_finite(self) -> bool:
+        config = self._arena.config  # an update in place may have added or removed a quorum
+        if config.shard is not None:
+            return bool(config.shard.passes_non_finite)
+        return can_pass_non_finite(config)
 
     def _set_error(self, message: str) -> None:
         for cell in self._cells:

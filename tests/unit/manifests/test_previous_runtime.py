@@ -31,7 +31,13 @@ pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
 COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, 7: RELEASE_7, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
-OPERATOR_FIELDS = {"inPlace", "sharedLayers", "update.current.fitted", "update.candidate.fitted"}
+OPERATOR_FIELDS = {
+    "inPlace",
+    "sharedLayers",
+    "shard.passesNonFinite",
+    "update.current.fitted",
+    "update.candidate.fitted",
+}
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
 UNSENT_FIELDS = {"update.analysis.ignoredKeys"}
 """New fields that the operator sends to no pod."""

@@ -11,6 +11,9 @@ A rule subclasses `ElementwiseRule` or `PerRowRule`, and is registered under its
 
 Streaming accumulators add each batch to the output area as it arrives. Buffered ones leave the values in the members'
 own areas and reduce them when a row is complete.
+
+No built-in rule hides a NaN: if a member returns one, each value that depends on it is NaN, whatever the member's
+weight. Infinity is a number like any other, so a median may drop it. Shards and fused groups use the same accumulators.
 """
 
 from __future__ import annotations
@@ -237,6 +240,13 @@ def member_shares(weights: Sequence[float] | NDArray[np.floating[Any]]) -> Share
 def normalise_shares(shares: Shares) -> tuple[float, ...]:
     """Scale shares so that they add up to 1."""
     return tuple((shares / shares.sum()).tolist())
+
+
+def restore_nan(result: Array, members: Array) -> Array:
+    """Return a result (*shape) with NaN wherever one of the members (m, *shape) has it. Sorting and voting lose it."""
+    if members.dtype.kind != "f":
+        return result
+    return np.where(np.isnan(members).any(axis=0), np.nan, result)
 
 
 def renormalise(values: Array) -> Array:

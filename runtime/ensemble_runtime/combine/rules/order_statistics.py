@@ -11,6 +11,7 @@ from ensemble_runtime.combine.rules.base import (
     ElementwiseRule,
     Shares,
     renormalise,
+    restore_nan,
 )
 from ensemble_runtime.config import Rule
 from ensemble_runtime.config.rules import BUILTIN_TRAITS
@@ -37,7 +38,7 @@ class TrimmedMean(ElementwiseRule):
         count = len(values)
         cut = int(self.combination.trim * count + 1e-9)  # 0.29 * 100 is 28.999..., and should be 29
         mean: Array = np.sort(values, axis=0)[cut : count - cut].mean(axis=0)
-        return mean
+        return restore_nan(mean, values)
 
 
 class Maximum(ElementwiseRule):

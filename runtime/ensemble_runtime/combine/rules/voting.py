@@ -12,6 +12,7 @@ from ensemble_runtime.combine.rules.base import (
     Shares,
     WeightedSum,
     normalise_shares,
+    restore_nan,
 )
 from ensemble_runtime.config import Rule
 from ensemble_runtime.config.rules import BUILTIN_TRAITS
@@ -45,10 +46,11 @@ def _plurality(labels: Array, shares: Shares) -> Array:
         votes = np.tensordot(shares, labels == label, axes=1)
         better = np.where(label < best, votes >= most * (1 - _TIE), votes > most * (1 + _TIE))
         best, most = np.where(better, label, best), np.where(better, votes, most)
-    return best
+    return restore_nan(best, labels)
 
 
 def _one_hot_argmax(values: Array) -> Array:
     chosen: Array = values.argmax(axis=-1)[..., None] == np.arange(values.shape[-1])
-    votes: Array = chosen + values * 0  # a NaN row stays NaN, and does not vote for class 0
+    votes: Array = chosen.astype(values.dtype)
+    votes[np.isnan(values).any(axis=-1)] = np.nan  # the row has no argmax
     return votes

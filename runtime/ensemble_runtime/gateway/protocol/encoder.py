@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request, unavailable
@@ -93,14 +94,7 @@ class ResponseEncoder:
         self._classes = tuple(map(encode_class_names, self._specs))
         self._types = tuple(np.dtype(spec.numpy) for spec in self._specs)
         self._members = tuple(member.name for member in config.members if not member.shadow)
-        self._non_negative: set[str] = set()
-        """Names of the outputs whose rule is undefined for negative values."""
-        for spec in config.outputs:
-            combination = config.combination.of(spec, config.outputs)
-            if combination.predictions is not Predictions.VALUES or spec.text or spec.has_probabilities:
-                continue
-            if rule_traits(combination.rule).needs_non_negative:
-                self._non_negative.add(spec.name)
+        self._non_negative = _list_non_negative_outputs(config)
         self._is_bf16 = tuple(spec.datatype is Datatype.BF16 for spec in self._specs)
         self._max_inline_rows = min(map(_count_inline_rows, self._specs))
         """A response with this many rows in all its outputs is small, whichever outputs they are."""
@@ -354,6 +348,19 @@ class ResponseEncoder:
             document["parameters"] = parameters
         document["outputs"] = entries
         return orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY)
+
+
+def _list_non_negative_outputs(config: RuntimeConfig) -> set[str]:
+    """Return the names of the response's outputs whose rule is undefined for negative values."""
+    if has_postprocess(config):  # the function gets the NaN, and its result may have the name of a combined output
+        return set()
+    names = set()
+    for spec in config.outputs:
+        combination = config.combination.of(spec, config.outputs)
+        has_values = combination.predictions is Predictions.VALUES and not spec.text and not spec.has_probabilities
+        if has_values and rule_traits(combination.rule).needs_non_negative:
+            names.add(spec.name)
+    return names
 
 
 def _find_plain_output(specs: Sequence[TensorSpec]) -> str | None:
