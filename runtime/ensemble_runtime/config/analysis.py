@@ -37,6 +37,9 @@ _NAMED_KEYS = 3
 _EXTENSION = 5
 """A difference that may be chance extends the analysis to this multiple of `minRows`."""
 _MIN_CLASS_ROWS = 10
+_MIN_RARE_CLASS_ROWS = 20
+"""A refit takes about half the rows of a rare class. By chance, it takes over 75% of 20 rows in 0.6% of the cases."""
+_RARE_SHARE = 0.05
 _MIN_TIMINGS = 16
 """The first batches of a model are slow, so fewer timings reject nothing."""
 _SCALE = "where 0 is equal and 1 is unrelated"
@@ -259,16 +262,23 @@ def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference
 def _check_differences(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> Iterator[_Finding]:
     is_final = sums.rows.total >= _EXTENSION * analysis.min_rows
     excessive = [difference for difference in differences if difference.is_excessive]
+    records = max(difference.rows for difference in differences if not difference.member)
     failed = []
     for difference in excessive:
-        # Among many classes, a small one loses its rows by chance.
-        is_small_class = difference.measure is Measure.CLASS and difference.rows < _MIN_CLASS_ROWS
-        if (is_final and not is_small_class) or difference.is_significant(analysis.confidence):
+        if _has_enough_rows(difference, records) and (is_final or difference.is_significant(analysis.confidence)):
             failed.append(difference)
     if failed:
         yield _describe_failure(failed)
     elif excessive and not is_final:
         yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed, because {excessive[0].describe()}")
+
+
+def _has_enough_rows(difference: Difference, records: int) -> bool:
+    """Among many classes, a small one loses its rows by chance. `records` is the number of distinct records."""
+    if difference.measure is not Measure.CLASS:
+        return True
+    is_rare = difference.rows < _RARE_SHARE * records
+    return difference.rows >= (_MIN_RARE_CLASS_ROWS if is_rare else _MIN_CLASS_ROWS)
 
 
 def _describe_failure(failed: list[Difference]) -> _Finding:

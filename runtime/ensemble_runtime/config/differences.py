@@ -46,6 +46,8 @@ _LIMITS = {
 }
 _PROBABILITY_LIMIT = 0.45
 _SHIFT_LIMIT = 0.2
+_FLAG_SHIFT_LIMIT = 0.4
+"""A rare flag reaches it if it is set 2.3 times as often."""
 _MEMBER_LIMIT = 0.85
 _MAX_NOISE = 0.3
 """A key is random, as a request's ID is, if repeating the current version causes this share of its difference."""
@@ -67,6 +69,7 @@ class Difference(Schema):
     rows: int = Field(0, ge=0)
     varying_rows: int = Field(0, ge=0, description="Rows that show that the key is not a constant, such as a version.")
     unit_rows: int = Field(0, ge=0, description="Rows whose numbers lie within 0 and 1: probabilities, or flags.")
+    near_rows: int = Field(0, ge=0, description="For a class of integers: the lost rows that got a nearby integer.")
     paired: _Sum = Field(0, ge=0, description="Between the versions, on the same record.")
     squares: _Sum = Field(0, ge=0, description="The same, with each distance squared.")
     shift: _Sum = Field(0, description="The same for numbers, with their signs.")
@@ -81,7 +84,11 @@ class Difference(Schema):
     @property
     def shift_ratio(self) -> float:
         """The part of `ratio` that has one direction."""
-        return self.ratio * abs(self.shift) / self.paired if self.paired and not self._has_flags else 0.0
+        return self.ratio * abs(self.shift) / self.paired if self.paired else 0.0
+
+    @property
+    def _shift_limit(self) -> float:
+        return _FLAG_SHIFT_LIMIT if self._has_flags else _SHIFT_LIMIT
 
     @property
     def _has_flags(self) -> bool:
@@ -99,12 +106,17 @@ class Difference(Schema):
     @property
     def load(self) -> float:
         """The multiple of its limit that the difference has reached."""
-        return max(self.ratio / self.limit, 0 if self.member else self.shift_ratio / _SHIFT_LIMIT)
+        return max(self.ratio / self.limit, 0 if self.member else self.shift_ratio / self._shift_limit)
 
     @property
     def events(self) -> float:
         """The effective number of rows that cause the difference (Kish). One outlier counts as one."""
         return self.paired * (self.paired / self.squares) if self.squares else 0.0
+
+    @property
+    def moves_nearby(self) -> bool:
+        """For a class: whether most of its lost rows got a nearby integer."""
+        return 2 * self.near_rows > self.paired
 
     @property
     def is_prediction(self) -> bool:
@@ -135,14 +147,14 @@ class Difference(Schema):
         limit = self.limit
         if self.measure is Measure.CLASS:
             return f"one class of '{self.key}' loses {self.paired:,.0f} of its {self.rows:,} rows (limit {limit:.0%})"
-        if self.ratio <= limit and self.shift_ratio > _SHIFT_LIMIT:
+        if self.ratio <= limit and self.shift_ratio > self._shift_limit:
             direction = "higher" if self.shift > 0 else "lower"
-            return f"'{self.key}' is {direction} by {self.shift_ratio:.2f} (limit {_SHIFT_LIMIT:g})"
+            return f"'{self.key}' is {direction} by {self.shift_ratio:.2f} (limit {self._shift_limit:g})"
         subject = f"the presence of '{self.key}'" if self.measure is Measure.PRESENCE else f"'{self.key}'"
         return f"{subject} differs by {self.ratio:.2f} (limit {limit:g})"
 
 
-_SUMMED_FIELDS = ("rows", "varying_rows", "unit_rows", "paired", "squares", "shift", "unpaired", "noise")
+_SUMMED_FIELDS = ("rows", "varying_rows", "unit_rows", "near_rows", "paired", "squares", "shift", "unpaired", "noise")
 
 
 def pool_differences(parts: Iterable[Difference]) -> tuple[Difference, ...]:
@@ -165,7 +177,7 @@ def select_predictions(differences: Sequence[Difference]) -> list[Difference]:
         by_key.setdefault((difference.member, difference.key), []).append(difference)
     selected: list[Difference] = []
     for parts in by_key.values():
-        selected += _select_measures(parts)
+        selected += _select_measures(_merge_numbers(parts))
     return sorted(selected, key=lambda difference: (bool(difference.member), -difference.load))
 
 
@@ -177,5 +189,30 @@ def _select_measures(parts: Sequence[Difference]) -> Iterator[Difference]:
         del measures[max(Measure.INTEGERS, Measure.RANKING, key=lambda measure: measures[measure].load)]
     yield from measures.values()
     lost_rows = sum(part.paired for part in classes)
-    if measures and lost_rows <= _MAX_LOST_SHARE * sum(part.rows for part in classes):
-        yield from classes
+    are_stable = lost_rows <= _MAX_LOST_SHARE * sum(part.rows for part in classes)
+    if not measures or not are_stable:
+        return
+    are_ordered = _are_ordered(classes)
+    yield from (part for part in classes if not (are_ordered and part.moves_nearby))
+
+
+def _merge_numbers(parts: Sequence[Difference]) -> Sequence[Difference]:
+    """Join the integers and the floats of a key, such as those of `max(0, x)`. Either alone has too narrow a range."""
+    if not {Measure.INTEGERS, Measure.FLOATS} <= {part.measure for part in parts}:
+        return parts
+    merged = []
+    for part in parts:
+        if part.measure is Measure.INTEGERS:
+            merged.append(part.model_copy(update={"measure": Measure.FLOATS}))
+        elif part.measure is not Measure.RANKING:  # integers among floats are no IDs
+            merged.append(part)
+    return pool_differences(merged)
+
+
+def _are_ordered(classes: Sequence[Difference]) -> bool:
+    """Return whether integers are a scale, on which rows move to nearby values, and not the codes of classes.
+
+    This is a sign test at two standard deviations. Each value has one vote, so two swapped neighbors do not pass it.
+    """
+    votes = [1 if part.moves_nearby else -1 for part in classes if part.paired]
+    return sum(votes) >= 2 * math.sqrt(len(votes))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import zlib
+from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -22,6 +23,9 @@ _WARM_UP_RECORDS = 16
 _RESERVOIR_RECORDS = 512
 _MAX_KEYS = 128
 _MAX_CLASSES = 128
+_MAX_SCALE_VALUES = 256
+_NEAR_SHARE = 0.2
+"""A change is to a nearby integer if it skips less than this share of the key's distinct values."""
 _LABEL_HASHES = 4093
 """So few hashes cannot identify a client's value that a result repeats."""
 _SPATIAL_KINDS = (OutputKind.SEGMENTATION, OutputKind.DETECTION, OutputKind.EMBEDDING)
@@ -33,6 +37,21 @@ class _Identity(NamedTuple):
     key: str
     measure: Measure
     label: int = 0
+
+
+class _Scale:
+    """The first distinct integers of a key, in order."""
+
+    def __init__(self) -> None:
+        self._values: list[float] = []
+
+    def add(self, value: float) -> None:
+        if len(self._values) < _MAX_SCALE_VALUES and value not in self._values:
+            insort(self._values, value)
+
+    def are_near(self, old: float, new: float) -> bool:
+        skipped = bisect_left(self._values, max(old, new)) - bisect_right(self._values, min(old, new))
+        return skipped < _NEAR_SHARE * len(self._values)
 
 
 def _can_measure_differences(specs: Sequence[TensorSpec]) -> bool:
@@ -60,6 +79,7 @@ class DifferenceMeter:
         self._extractor = FeatureExtractor(self.usual_keys, {spec.name for spec in declared if spec.scores})
         self._keys: dict[tuple[str, bool], None] = {}
         self._classes: set[_Identity] = set()
+        self._scales: dict[str, _Scale] = defaultdict(_Scale)
         self._reservoir: list[tuple[Features, Features]] = []
         self._records = 0
         self._random = random.Random(0)
@@ -168,6 +188,9 @@ class DifferenceMeter:
     def _add_class(self, key: str, old: Feature, new: Feature) -> None:
         if old.label is None or self._member:
             return
+        are_integers = old.measure is Measure.INTEGERS and len(old.values) == len(new.values) == 1
+        if are_integers:
+            self._scales[key].add(float(old.values[0]))
         identity = _Identity(key, Measure.CLASS, zlib.crc32(ascii(old.label).encode()) % _LABEL_HASHES)
         is_new = identity not in self._classes
         if is_new and sum(known.key == key for known in self._classes) >= (_MAX_CLASSES - len(self._classes)):
@@ -179,3 +202,5 @@ class DifferenceMeter:
         sums["unpaired"] += 1
         sums["paired"] += is_lost
         sums["squares"] += is_lost
+        if is_lost and are_integers:
+            sums["near_rows"] += self._scales[key].are_near(float(old.values[0]), float(new.values[0]))
