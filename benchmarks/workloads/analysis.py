@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -13,6 +13,7 @@ from threadpoolctl import threadpool_limits
 
 from benchmarks.harness.common import Effort, Report, main, progress
 from benchmarks.workloads.analysis_ensembles import (
+    FIRST_SEEDS,
     HELD_OUT,
     REFITS,
     TUNING,
@@ -38,8 +39,9 @@ METHOD = (
     "periods, or has another seed or more trees. The server's comparison and verdict run in process with "
     "`analysis: {}`, on the rows of five later periods, which repeat if they are too few. A mistake is harmful if it "
     f"loses over {CLEAR_HARM:.0%} of the serving version's advantage over a trivial prediction on those rows (in "
-    f"absolute error, balanced accuracy or reciprocal rank), and slight if it loses over {SLIGHT_HARM:.0%}. The limits "
-    "were chosen on the tuning half. Diabetes, wine, breast cancer and digits are the data sets that scikit-learn "
+    f"absolute error, AUC, balanced accuracy or reciprocal rank), and slight if it loses over {SLIGHT_HARM:.0%}. "
+    "The limits were chosen on the tuning half; the held-out half has other ensembles and seeds. "
+    "Diabetes, wine, breast cancer and digits are the data sets that scikit-learn "
     "ships; the others are synthetic, and drift. The third column counts the refits with the 95% of agreeing rows that "
     "release 0.7.0 required."
 )
@@ -138,16 +140,19 @@ def benchmark(effort: Effort) -> Report:
     """Run both halves."""
     rows = []
     for half, ensembles in (("tuning", TUNING), ("held-out", HELD_OUT)):
-        all_trials = []
+        seeds = range(FIRST_SEEDS[half], FIRST_SEEDS[half] + effort.rounds)
+        by_kind: dict[str, list[Trial]] = defaultdict(list)
         for ensemble in ensembles:
             with threadpool_limits(1):
-                trials = [trial for seed in range(effort.rounds) for trial in run_trials(ensemble, seed)]
+                trials = [trial for seed in seeds for trial in run_trials(ensemble, seed)]
             rows.append(_summarize(ensemble.name, trials))
-            all_trials += trials
+            by_kind[ensemble.kind] += trials
+        rows += [_summarize(f"*{half}: {kind}*", trials) for kind, trials in sorted(by_kind.items())]
+        all_trials = [trial for trials in by_kind.values() for trial in trials]
         rows.append(_summarize(f"**the {half} half**", all_trials))
     header = ["ensemble", "refits passed", "with 95% agreement", "harmful mistakes rejected", "harmful, but passed"]
     return Report(METHOD, [*header, "slight mistakes rejected", "slight, but passed"], rows)
 
 
 if __name__ == "__main__":
-    main(benchmark, rounds=2)
+    main(benchmark, rounds=3)

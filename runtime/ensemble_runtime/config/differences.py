@@ -45,10 +45,14 @@ _LIMITS = {
     Measure.CLASS: 0.75,
 }
 _PROBABILITY_LIMIT = 0.45
+_VARIED_LABELS_LIMIT = 0.45
+"""For labels on which most unrelated records differ. Only a rare label needs the higher limit."""
 _SHIFT_LIMIT = 0.2
 _FLAG_SHIFT_LIMIT = 0.4
 """A rare flag reaches it if it is set 2.3 times as often."""
 _MEMBER_LIMIT = 0.85
+_MIN_VARIED_SHARE = 0.6
+"""Two balanced labels differ on half of the pairs of records, and stay below this."""
 _MAX_NOISE = 0.3
 """A key is random, as a request's ID is, if repeating the current version causes this share of its difference."""
 _MAX_LOST_SHARE = 0.4
@@ -88,11 +92,17 @@ class Difference(Schema):
 
     @property
     def _shift_limit(self) -> float:
-        return _FLAG_SHIFT_LIMIT if self._has_flags else _SHIFT_LIMIT
+        """A key that mostly has one value, such as 0 or a limit, shows only a tail, which a refit moves further."""
+        constant_share = 1 if self._has_flags else 1 - self.varying_rows / max(1, self.rows)
+        return round(_SHIFT_LIMIT + constant_share * (_FLAG_SHIFT_LIMIT - _SHIFT_LIMIT), 2)
 
     @property
     def _has_flags(self) -> bool:
         return self.measure is Measure.INTEGERS and self.unit_rows == self.rows
+
+    @property
+    def _are_labels_varied(self) -> bool:
+        return self.unpaired > _MIN_VARIED_SHARE * self.rows
 
     @property
     def limit(self) -> float:
@@ -101,6 +111,8 @@ class Difference(Schema):
             return _MEMBER_LIMIT
         if self.measure is Measure.FLOATS and self.unit_rows == self.rows:
             return _PROBABILITY_LIMIT
+        if self.measure is Measure.LABELS and self._are_labels_varied:
+            return _VARIED_LABELS_LIMIT
         return _LIMITS[Measure.LABELS if self._has_flags else self.measure]
 
     @property

@@ -159,3 +159,73 @@ def test_results_that_do_not_fit_the_tensors_are_compared_with_those_that_do() -
         whole = np.array([{"out": score} for score in scores.tolist()])
         sums = create_comparator().compare(serve(float, SCORES), MirrorResult([whole], {}, {}, is_postprocessed=True))
         assert decide(sums).reason == decide(sums, min_agreement=0.9).reason == reason
+
+
+def compare_values(old: np.ndarray, new: np.ndarray, respond: Respond = int) -> Verdict:
+    """Return the verdict after the longest extension of the analysis."""
+    sums = create_comparator().compare(serve(respond, old), serve(respond, new))
+    return judge(Analysis(min_rows=len(old) // 5), sums)
+
+
+@pytest.mark.parametrize("step", [1, 5])
+def test_score_that_is_mostly_at_its_limit_may_move_by_a_few_points(step: int) -> None:
+    def to_points(value: float) -> int:
+        return min(850, step * round(value / step))
+
+    points = np.concatenate([np.full(700, 900), np.resize(np.arange(500, 850, 35), 300)])
+    np.random.default_rng(0).shuffle(points)
+    assert compare_values(points, points + step, to_points).reason == "ChecksPassed"
+    assert compare_values(points, points - 150, to_points).reason == "LowAgreement"
+
+
+def test_codes_of_classes_are_no_scale_although_two_neighbors_are_swapped() -> None:
+    codes = np.random.default_rng(0).integers(10, size=500)
+    swapped = np.where(codes < 2, 1 - codes, codes)
+    assert "one class of 'out' loses" in compare_values(codes, swapped).message
+
+
+def test_value_of_a_scale_that_jumps_far_away_fails() -> None:
+    values = np.random.default_rng(0).choice(12, 1000, p=[0.45, 0.03, *[0.052] * 10])
+    moved = values + (np.arange(1000) % 5 == 0)
+    assert compare_values(values, moved).reason == "ChecksPassed"
+    assert "one class of 'out' loses" in compare_values(values, np.where(values == 1, 9, moved)).message
+
+
+@pytest.mark.parametrize(("rows", "reason"), [(19, "ChecksPassed"), (20, "LowAgreement")])
+def test_rare_class_is_evidence_once_it_has_enough_rows(rows: int, reason: str) -> None:
+    common = np.arange(600) % 2
+    with_rare = np.concatenate([common[:-rows], np.full(rows, 2)])
+    assert compare_values(with_rare, common, "abc".__getitem__).reason == reason
+
+
+def test_amount_that_is_mostly_zero_is_measured_against_all_rows() -> None:
+    def pay(claim: float) -> float:
+        return max(0, claim - 800)
+
+    claims = 1000 * np.random.default_rng(0).random(1000)
+    assert compare_values(claims, claims + np.resize([30, -30], 1000), pay).reason == "ChecksPassed"
+    assert compare_values(claims, 1.2 * claims, pay).reason == "LowAgreement"
+
+
+def test_count_of_zero_or_one_must_not_become_three_times_as_frequent() -> None:
+    demand = np.random.default_rng(0).random(600)
+    assert compare_values(demand + 0.1, demand + 0.13).reason == "ChecksPassed"
+    assert "'out' is higher" in compare_values(demand + 0.1, demand + 0.3).message
+
+
+def test_first_rows_count_although_they_set_the_scale() -> None:
+    sums = create_comparator().compare(serve(float, SCORES[:20]), serve(float, REFITTED[:20]))
+    assert (sums.rows.total, decide(sums).rows) == (0, 20)
+
+
+def test_half_of_the_rows_must_not_change_among_many_labels() -> None:
+    codes, others = np.random.default_rng(0).integers(8, size=(2, 600))
+    for period, reason in ((4, "ChecksPassed"), (2, "LowAgreement")):
+        changed = np.where(np.arange(600) % period == 0, others, codes)
+        assert compare_values(codes, changed, "abcdefgh".__getitem__).reason == reason
+
+
+def test_tail_above_a_floor_may_shift_further_than_a_whole_distribution() -> None:
+    days = 100 * np.random.default_rng(0).random(1000)
+    assert compare_values(days, days + 5, lambda value: max(80, round(value))).reason == "ChecksPassed"
+    assert "'out' is higher" in compare_values(days, days + 8.5).message
