@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import tempfile
 import time
 from collections.abc import Iterator
@@ -54,7 +55,9 @@ class _Change:
     analysis: Analysis | None
     """None if the version serves as soon as it is loaded."""
     ready_at: float | None = None
-    reported_at: float = 0.0
+    reported_at: float = -math.inf
+    progress: str = ""
+    """The last message of the undecided analysis."""
 
 
 class ManifestWatcher:
@@ -184,7 +187,7 @@ class ManifestWatcher:
             self._reject(state.reason)
         elif state.candidate == change.version.id and state.phase is UpdatePhase.READY and change.analysis:
             if change.ready_at is None:
-                change.ready_at = change.reported_at = now
+                change.ready_at = now
                 note(f"{name}: analyzing live requests; remove `rollout.analysis` to promote it now")
             verdict = judge(change.analysis, state.analysis or AnalysisSums(), now - change.ready_at)
             if verdict.outcome is Outcome.FAILED:
@@ -193,8 +196,9 @@ class ManifestWatcher:
                 change.analysis = None
                 self._write()
                 note(f"{name}: {verdict.message}")
-            elif now >= change.reported_at + _PROGRESS_SECONDS and verdict.rows:
+            elif now >= change.reported_at + _PROGRESS_SECONDS and verdict.message != change.progress:
                 change.reported_at = now
+                change.progress = verdict.message
                 note(f"{name}: {verdict.message}")
 
     def _abort(self) -> None:

@@ -28,6 +28,8 @@ from ensemble_runtime.config.differences import (
     select_predictions,
 )
 
+SCALE_ROWS = 128
+"""The most rows that set the scale of values, before agreeing rows can be counted."""
 _BISECTIONS = 30
 _MIN_AGREEMENT = 0.95
 _MIN_MEMBER_AGREEMENT = 0.5
@@ -92,6 +94,11 @@ class Analysis(Schema):
     )
 
     @property
+    def has_limits(self) -> bool:
+        """Whether the user's limits for agreeing rows replace the default check."""
+        return self.min_agreement is not None or self.tolerance is not None
+
+    @property
     def row_tolerance(self) -> float:
         """`tolerance`, or its default."""
         return _TOLERANCE if self.tolerance is None else self.tolerance
@@ -142,6 +149,13 @@ class AnalysisSums(Schema):
     log_slowdown: float = Field(0, allow_inf_nan=False, description="Sum of the logarithms of their slowdowns.")
     differences: tuple[Difference, ...] | None = optional("Of each key and changed member.", max_length=MAX_DIFFERENCES)
     disagreeing_rows: dict[_Key, int] | None = optional("By key of the results.", max_length=_MAX_KEYS)
+    scale_rows: int | None = optional("The first rows, which have differences but are not in `rows`.", ge=0)
+    rows_per_second: float | None = optional("The present rate of `mirrored_rows`.", ge=0, allow_inf_nan=False)
+
+    @property
+    def mirrored_rows(self) -> int:
+        """The rows that both versions have computed."""
+        return self.rows.total + (self.scale_rows or 0)
 
 
 def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
@@ -159,6 +173,8 @@ def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
             log_slowdown=pooled.log_slowdown + part.log_slowdown,
             differences=pool_differences(differences) or None,
             disagreeing_rows=dict(disagreeing.most_common(_MAX_KEYS)) or None,
+            scale_rows=(pooled.scale_rows or 0) + (part.scale_rows or 0) or None,
+            rows_per_second=(pooled.rows_per_second or 0) + (part.rows_per_second or 0) or None,
         )
     return pooled
 
@@ -205,11 +221,14 @@ def judge(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float = 0.0) 
         cause += f"; agreement {agreement:.2%} ({lower:.2%} to {upper:.2%}) on {rows.total:,} rows"
     if slowdown is not None and timings.total >= _MIN_TIMINGS:
         cause += f", slowdown {slowdown:.2f}x"
+    is_extended = reason == "Inconclusive" and any(each.is_excessive for each in differences)
+    if reason == "TooFewRows" or (is_extended and sums.mirrored_rows < _EXTENSION * analysis.min_rows):
+        cause += _estimate_remaining_time(analysis, sums, elapsed_seconds)
     return Verdict(
         outcome=outcome,
         reason=reason,
         message=cause,
-        rows=rows.total,
+        rows=_count_compared_rows(analysis, sums),
         agreement=agreement and round(agreement, 4),
         agreement_lower_bound=math.floor(lower * 1e4) / 1e4,
         agreement_upper_bound=math.ceil(upper * 1e4) / 1e4,
@@ -225,7 +244,7 @@ class _Finding(NamedTuple):
 
 def _select_differences(analysis: Analysis, sums: AnalysisSums) -> list[Difference]:
     """Return the differences that decide the analysis. There are none if the agreeing rows decide it."""
-    if analysis.min_agreement is not None or analysis.tolerance is not None:
+    if analysis.has_limits:
         return []
     predictions = select_predictions(sums.differences or ())
     results = [each for each in predictions if not each.member]
@@ -236,18 +255,24 @@ def _select_differences(analysis: Analysis, sums: AnalysisSums) -> list[Differen
     return results + [each for each in predictions if each.member]
 
 
+def _count_compared_rows(analysis: Analysis, sums: AnalysisSums) -> int:
+    return sums.rows.total if analysis.has_limits else sums.mirrored_rows
+
+
 def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> _Finding:
     if sums.failed_rows:
         cause = f"the candidate failed or returned NaN for {sums.failed_rows:,} rows"
         return _Finding(Outcome.FAILED, "CandidateError", cause)
     findings = []
-    has_rows = sums.rows.total >= analysis.min_rows
+    compared_rows = _count_compared_rows(analysis, sums)
+    has_rows = compared_rows >= analysis.min_rows
     if not has_rows:
-        cause = f"{sums.rows.total:,} of {analysis.min_rows:,} rows compared"
+        cause = f"{compared_rows:,} of {analysis.min_rows:,} rows compared"
+        if not compared_rows and sums.scale_rows:
+            cause += f", after {sums.scale_rows:,} that set the scale of the values"
         findings.append(_Finding(Outcome.UNDECIDED, "TooFewRows", cause))
     # The default check never ends early, because the first rows may all be alike.
-    has_limits = analysis.min_agreement is not None or analysis.tolerance is not None
-    counts_rows = has_limits or (has_rows and not differences)
+    counts_rows = analysis.has_limits or (has_rows and not differences)
     if counts_rows:
         findings += _check_agreement(analysis, sums)
     elif has_rows:
@@ -260,7 +285,7 @@ def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference
 
 
 def _check_differences(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> Iterator[_Finding]:
-    is_final = sums.rows.total >= _EXTENSION * analysis.min_rows
+    is_final = sums.mirrored_rows >= _EXTENSION * analysis.min_rows
     excessive = [difference for difference in differences if difference.is_excessive]
     records = max(difference.rows for difference in differences if not difference.member)
     failed = []
@@ -335,4 +360,31 @@ def _summarize_differences(sums: AnalysisSums, differences: list[Difference], re
         skipped = sorted(changed - {difference.key for difference in differences})
         if skipped:
             summary += f"; left out as constant, random or ignored: {', '.join(skipped[:_NAMED_KEYS])}"
-    return f"{summary}; {sums.rows.total:,} rows compared"
+    return f"{summary}; {sums.mirrored_rows:,} rows compared"
+
+
+def _estimate_remaining_time(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float) -> str:
+    """Return the end of the message of an analysis that waits for `minRows`, or for the end of its extension."""
+    if not sums.mirrored_rows:
+        return "; waiting for requests"
+    missing_rows = analysis.min_rows - _count_compared_rows(analysis, sums)
+    estimate = "about"
+    if missing_rows <= 0:
+        missing_rows = _EXTENSION * analysis.min_rows - sums.mirrored_rows
+        estimate = f"up to {missing_rows:,} more rows and"
+    elif analysis.has_limits and not sums.rows.total:
+        missing_rows += max(0, SCALE_ROWS - sums.mirrored_rows)
+    # A runtime before 0.9.0 reports no rate.
+    rate = sums.rows_per_second or sums.mirrored_rows / max(1.0, elapsed_seconds)
+    seconds = missing_rows / rate
+    message = f"; {estimate} {_format_duration(seconds)} left at the present traffic"
+    if elapsed_seconds + seconds > analysis.timeout_seconds:
+        message += ", which exceeds timeoutSeconds"
+    return message
+
+
+def _format_duration(seconds: float) -> str:
+    """Round up coarsely, so that the status of an ensemble does not change with every poll."""
+    if seconds <= 90:
+        return f"{10 * math.ceil(seconds / 10)} s"
+    return f"{math.ceil(seconds / 60)} min" if seconds <= 5400 else f"{seconds / 3600:,.0f} h"

@@ -155,7 +155,8 @@ class Batcher:
         self._wake = WorkerNotifier(arena, doorbells).ring
         self._pending: list[RowLease] = []
         self._priority: list[RowLease] = []
-        self._background: list[RowLease] = []
+        self._background: dict[RowLease, int] = {}
+        """The server's own requests, each with the queue that it goes to."""
         self._subsets = SubsetRequests(arena)
         self._overtaking = Overtaking()
         self._member_limits = MemberLimits(arena)
@@ -286,7 +287,7 @@ class Batcher:
         """Add rows that no member is compared on. They are queued after the other requests of this iteration."""
         lease.is_background = True
         if options.only is None:
-            self._background.append(lease)
+            self._background[lease] = HIGH if options.priority else NORMAL
         else:
             self._add_subset_request(lease, options)
 
@@ -322,10 +323,12 @@ class Batcher:
     def cancel(self, lease: RowLease) -> None:
         """See `port.Pipeline.cancel`."""
         if lease.state == WAITING:
-            for queue in (self._pending, self._priority, self._background):
+            for queue in (self._pending, self._priority):
                 if lease in queue:
                     queue.remove(lease)
                     lease.settled = True
+            if self._background.pop(lease, None) is not None:
+                lease.settled = True
             if self._subsets.waiting and self._subsets.remove(lease):
                 lease.settled = True
             if self._held_requests is not None and lease in self._held_requests:
@@ -393,7 +396,8 @@ class Batcher:
             self._wake(len(self._pending) + len(self._priority))
             self._pending, self._priority = [], []
         while self._background:
-            self._push(NORMAL, [self._background.pop(0)])  # one at a time, because their versions may differ
+            lease = next(iter(self._background))
+            self._push(self._background.pop(lease), [lease])  # one at a time, because their versions may differ
             self._wake(1)
 
     def _collect_pending(self, limits: CollectionLimits) -> None:

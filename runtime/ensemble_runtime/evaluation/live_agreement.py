@@ -10,13 +10,12 @@ from dataclasses import dataclass
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Share
+from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisSums, Share
 from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, pool_differences
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.evaluation.agreement import Agreement, OfflineCombiner, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.result_agreement import (
     SCALE_BYTES,
-    SCALE_ROWS,
     Leaves,
     ResultComparator,
     flatten_result,
@@ -207,14 +206,20 @@ class VersionComparator:
         members = {}
         for name in self._members.keys() & current.members.keys() & candidate.members.keys():
             members[name] = self._members[name].compare(current.members[name], candidate.members[name])
-        failed = int((find_finite_rows(served[0]) & ~find_finite_rows(served[1])).sum())
+        is_finite = find_finite_rows(served[0])
+        failed = int((is_finite & ~find_finite_rows(served[1])).sum())
         ensemble = self._results if current.is_postprocessed else self._ensemble
         differences = pool_differences(self._measure_differences(current, candidate, served, inputs))
         rows = ensemble.compare(*served)
         keys = {key[-MAX_KEY_LENGTH:]: count for key, count in ensemble.disagreeing_rows.most_common(_REPORTED_KEYS)}
         ensemble.disagreeing_rows.clear()
         sums = AnalysisSums(
-            rows=rows, members=members, failed_rows=failed, differences=differences, disagreeing_rows=keys
+            rows=rows,
+            members=members,
+            failed_rows=failed,
+            differences=differences,
+            disagreeing_rows=keys,
+            scale_rows=max(0, int(is_finite.sum()) - rows.total) or None,
         )
         self._timed_rows += len(served[0][0])
         if self._timed_rows < _TIMING_ROWS or not self._seconds.all():

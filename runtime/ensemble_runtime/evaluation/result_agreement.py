@@ -19,16 +19,15 @@ import numpy as np
 
 from ensemble_runtime.compare.comparators import compare_labels
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.analysis import Share
+from ensemble_runtime.config.analysis import SCALE_ROWS, Share
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.evaluation.metrics import Array
 
 Path = tuple[str | int, ...]
 Leaves = dict[Path, Array]
 
-SCALE_ROWS = 128
 SCALE_BYTES = 1 << 22
-"""The first rows, up to either limit, set the scale of values and are not counted."""
+"""The first rows, up to this limit or `SCALE_ROWS`, set the scale of values and are not counted."""
 _MIN_RELATIVE_SPREAD = 1e-3
 
 

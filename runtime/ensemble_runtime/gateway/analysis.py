@@ -1,6 +1,9 @@
 """Mirrors rows of live requests under the current and the candidate version, and records how the results compare.
 
 Mirrored requests go straight to the batcher, so no response, request metric or prediction log includes them.
+
+The analysis has a bounded share of a replica. Its requests pass those that wait without a priority, so a long queue
+does not starve it. It then pauses for a multiple of their time, so it cannot starve the clients either.
 """
 
 from __future__ import annotations
@@ -8,14 +11,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import sys
 import time
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -24,9 +27,12 @@ from ensemble_runtime.config.sizes import tensor_bytes
 from ensemble_runtime.config.updates import model_identity
 from ensemble_runtime.dispatch.batching import Batcher, VersionedPipeline
 from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stacking import add_stacking
 from ensemble_runtime.evaluation.live_agreement import MirrorResult, VersionComparator
+from ensemble_runtime.gateway.admission import AdmissionQueue
+from ensemble_runtime.gateway.analysis_rate import RateMeter
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import BAD_SHAPE, NOT_FINITE, RAISED, REASONS
@@ -36,8 +42,9 @@ logger = logging.getLogger(__name__)
 
 MAX_ROWS, MAX_BYTES = 32, 1 << 22
 """Limits of one mirrored request, which has at least one row. The bytes include all members' outputs."""
-_PAUSE_FACTOR, MIN_PAUSE_SECONDS = 4, 0.005
-"""The pause after a comparison, as a multiple of its time on each device and in the gateway."""
+_MAX_SHARE = 0.25
+"""The share of a replica's time in which the comparisons of all its gateways may run."""
+_MIN_PAUSE_SECONDS = 0.005
 _SHORT_SECONDS = 0.01
 """Shorter runs are repeated for their timing, because only the current models are in the CPU's caches."""
 _TIMEOUT_FACTOR = 10
@@ -46,6 +53,57 @@ _MODEL_ERRORS = tuple(REASONS[code] for code in (RAISED, BAD_SHAPE, NOT_FINITE))
 """The supervisor judges crashes, because another process or the operator may have caused them."""
 
 _Failure = TypeVar("_Failure")
+_Lease = TypeVar("_Lease")
+
+
+def compute_pause(busy_seconds: float, gateways: int) -> float:
+    """Return the seconds for which a gateway pauses after a comparison."""
+    return max(_MIN_PAUSE_SECONDS, busy_seconds * (gateways / _MAX_SHARE - 1))
+
+
+class _Admission:
+    """A mirrored request that waits for capacity; see `admission.QueuedRequest`."""
+
+    def __init__(self) -> None:
+        self.grant: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+    @property
+    def is_done(self) -> bool:
+        return self.grant.done()
+
+    def admit(self, grant: Any) -> None:
+        self.grant.set_result(grant)
+
+    def reject(self) -> None:
+        raise AssertionError("it has no deadline")
+
+
+async def wait_for_lease(
+    queue: AdmissionQueue, lease: Callable[[], _Lease], release: Callable[[_Lease], None]
+) -> _Lease:
+    """Return a lease as soon as there is capacity, and before the clients that have no priority get theirs."""
+
+    def allocate() -> _Lease | Exception | None:
+        try:
+            return lease()
+        except OverloadedError:
+            return None
+        except Exception as error:  # the caller is the queue, which also serves the clients
+            return error
+
+    admission = _Admission()
+    queue.enqueue(admission, OVERTAKING_PRIORITY, sys.maxsize, allocate)
+    queue.admit()
+    try:
+        grant: _Lease | Exception = await admission.grant
+    except asyncio.CancelledError:
+        is_granted = not admission.grant.cancelled() and not isinstance(admission.grant.result(), Exception)
+        if is_granted:
+            release(admission.grant.result())
+        raise
+    if isinstance(grant, Exception):
+        raise grant
+    return grant
 
 
 async def time_versions(
@@ -84,6 +142,8 @@ class Mirror(ABC):
         self._comparator = VersionComparator(current, candidate, versions.analysis, self._changed)
         # Every member gets the rows as one batch.
         self._max_rows = max(1, min(MAX_ROWS, MAX_BYTES // tensor_bytes(current), *arena.geometry.segments))
+        self._gateways = current.serving.gateway_count
+        self._rate = RateMeter(time.monotonic(), self._table.read(self.key).mirrored_rows)
         self._has_rows = asyncio.Event()
         self._task = asyncio.create_task(self._run())
 
@@ -92,6 +152,11 @@ class Mirror(ABC):
         self._set_sampling(is_enabled=False)
         self._table.stop_timers(self._gateway)
         self._task.cancel()
+
+    def read_sums(self) -> AnalysisSums:
+        """Return the sums of all gateways, with their present rate."""
+        sums = self._table.read(self.key)
+        return sums.model_copy(update={"rows_per_second": self._rate.measure(time.monotonic(), sums.mirrored_rows)})
 
     @abstractmethod
     def _set_sampling(self, *, is_enabled: bool) -> None:
@@ -169,7 +234,7 @@ class RowMirror(Mirror):
         self._set_sampling(is_enabled=True)
         self._seconds = 0.0
         await self._analyze(rows, self._shapes)
-        await asyncio.sleep(max(MIN_PAUSE_SECONDS, _PAUSE_FACTOR * self._seconds))
+        await asyncio.sleep(compute_pause(self._seconds, self._gateways))
 
     async def _analyze(self, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]) -> None:
         runs = [partial(self._predict, pipeline, rows, shapes) for pipeline in self._pipelines]
@@ -185,20 +250,12 @@ class RowMirror(Mirror):
         await self._record(current, candidate, (zlib.crc32(b"".join(row)) for row in rows))
         self._seconds += time.perf_counter() - started
 
-    async def _lease(self, pipeline: VersionedPipeline, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
-        """Wait for capacity that no client's request is waiting for."""
-        while True:
-            with suppress(OverloadedError):
-                if not self._service.queue.entries:
-                    lease: RowLease = add_stacking(pipeline).lease(rows, shapes)
-                    return lease
-            await asyncio.sleep(MIN_PAUSE_SECONDS)
-
     async def _predict(
         self, pipeline: VersionedPipeline, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]
     ) -> MirrorResult | dict[str, str]:
         """Run rows through all members. Return the result, or else the missing members with their reasons."""
-        lease = await self._lease(pipeline, len(rows), shapes)
+        allocate = partial(add_stacking(pipeline).lease, len(rows), shapes)
+        lease: RowLease = await wait_for_lease(self._service.queue, allocate, pipeline.cancel)
         timer = self._timers[0]
         config, nanoseconds = pipeline.config, self._table.nanoseconds[timer]
         done: asyncio.Queue[Outcome] = asyncio.Queue()
@@ -207,7 +264,7 @@ class RowMirror(Mirror):
                 lease.input(i)[:] = b"".join(parts)
             np.asarray(nanoseconds)[:], self._table.slots[timer] = 0, lease.slot + 1
             seconds = _TIMEOUT_FACTOR * pipeline.timeout
-            options = RequestOptions(0, seconds, len(config.members), seconds, individually=True)
+            options = RequestOptions(OVERTAKING_PRIORITY, seconds, len(config.members), seconds, individually=True)
             add_stacking(pipeline).submit(lease, options, done.put_nowait)
             outcome = await done.get()
             self._seconds += sum(nanoseconds) / 1e9 / len(config.devices)

@@ -74,7 +74,10 @@ class VersionWatcher:
         """Return the state of in-place updates, with the sums of a running analysis."""
         self.refresh()
         state, key = self._versions.state, self._versions.analysis_key
-        return state.model_copy(update={"analysis": self._arena.analysis.read(key)}) if state and key else state
+        if not (state and key):
+            return state
+        sums = self._arena.analysis.read(key) if self._mirror is None else self._mirror.read_sums()
+        return state.model_copy(update={"analysis": sums})
 
     def _list_version_mismatches(self) -> list[str]:
         current = self._versions.current

@@ -146,6 +146,8 @@ class QueueConsumer:
         entries = rings.peek_by_priority(ring, self._arena.requests.priority, self._limit)
         entries = entries[: self._fair_share(len(entries))]
         count = _count_fitting(entries[:, ROW_COUNT].tolist(), self._limit)
+        if any(self._arena.analysis.slots):
+            count = self._arena.analysis.count_batch(entries[:count, SLOT].tolist())
         self._claim_priority(ring, entries[:count])
         return count
 

@@ -7,15 +7,20 @@ import os
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import numpy as np
 import pandas as pd
 import pytest
+import requests
 from sklearn.linear_model import LinearRegression
 
 import ensemblectl
+from ensemble_runtime.config.analysis import AnalysisSums
 from support.fixed_timings import add_fixed_timings
-from support.saving import predict_concurrently, read_spec, serve
+from support.saving import post_record, predict_concurrently, read_spec, serve
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -97,3 +102,30 @@ def test_optimize_judges_the_result_of_two_stages(tmp_path):
     assert (report["measures"], report["rows"]["given"]) == ({"prediction": "class"}, len(TABLE))
     with serve(manifest) as (url, _):
         np.testing.assert_allclose(predict_concurrently(url, RECORDS[:8]), list(map(predict, RECORDS[:8])), atol=0.05)
+
+
+def test_analysis_of_a_saturated_replica_reports_its_progress_and_gets_a_bounded_share(tmp_path):
+    def save(slope):
+        model = LinearRegression().fit(TABLE.to_numpy(), slope * TABLE.a)
+
+        def predict(record):
+            time.sleep(0.03)
+            return float(model.predict(np.array([[record["a"], record["b"]]]))[0])
+
+        settings = {"spec": {"rollout": {"analysis": {}}, "serving": {"transformWorkers": 1}}}
+        options = {"predict": predict, "data": RECORDS[:8], "verify": False, "manifest": settings}
+        return ensemblectl.save(tmp_path / "saved", {"m": model}, **options).manifest
+
+    manifest = save(slope=1)
+    with serve(manifest, "--watch") as (url, _):
+        save(slope=1.02)
+        log = manifest.with_suffix(".log")
+        wait_for(lambda: "0 of 1,000 rows compared; waiting for requests" in log.read_text(), "the analysis")
+        records = 10 * RECORDS
+        with ThreadPoolExecutor(64) as clients:
+            assert all(response.ok for response in clients.map(partial(post_record, url), records))
+        (statistics,) = requests.get(f"{url}/v2/models/stats", timeout=60).json()["model_stats"]
+    compared = AnalysisSums.model_validate(statistics["update"]["analysis"]).mirrored_rows
+    calls = 2 * compared  # the serving version runs twice, and the candidate has its own worker
+    assert 0.1 < calls / (calls + len(records)) < 0.3
+    assert "left at the present traffic" in " ".join(log.read_text().split())

@@ -15,9 +15,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Verdict, judge
+from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisSums, Outcome, Verdict, judge
 from ensemble_runtime.config.updates import Update, UpdateState, Version
-from ensemble_runtime.evaluation.result_agreement import SCALE_ROWS
 from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
 from support.sample_transforms import declare
 

@@ -104,3 +104,25 @@ def test_one_limit_of_the_user_brings_back_the_released_defaults_of_the_others()
 def test_first_slow_batches_reject_nothing() -> None:
     verdict = judge(Analysis(max_slowdown=1.2), AnalysisSums(timings=share(0, 12), log_slowdown=12))
     assert verdict.outcome is Outcome.UNDECIDED
+
+
+SHIFTED = Difference(key="y", measure=Measure.FLOATS, rows=1000, varying_rows=9, paired=4, squares=1, unpaired=10)
+
+
+@pytest.mark.parametrize(
+    ("settings", "sums", "parts"),
+    [
+        ({}, {}, ["0 of 1,000 rows", "waiting for requests"]),
+        ({}, {"scale_rows": 40, "rows_per_second": 8}, ["40 of 1,000 rows", "about 2 min left"]),
+        ({}, {"scale_rows": 128, "rows": share(0, 772), "rows_per_second": 5}, ["900 of 1,000 rows", "about 20 s"]),
+        ({}, {"scale_rows": 10, "rows_per_second": 0.1}, ["about 3 h left", "exceeds timeoutSeconds"]),
+        ({}, {"rows": share(500, 500)}, ["500 of 1,000 rows", "about 10 s"]),  # an earlier runtime reports no rate
+        ({"tolerance": 0.1}, {"scale_rows": 28, "rows_per_second": 20}, ["0 of 1,000 rows", "after 28", "about 60 s"]),
+        ({}, {"rows": share(0, 1000), "differences": [SHIFTED]}, ["up to 4,000 more rows and 40 s left"]),
+    ],
+)
+def test_waiting_analysis_reports_its_rows_and_its_remaining_time(settings, sums, parts) -> None:
+    verdict = judge(Analysis(**settings), pool([AnalysisSums.model_validate(sums)]), 10)
+    assert verdict.outcome is Outcome.UNDECIDED
+    assert [part for part in parts if part not in verdict.message] == [], verdict.message
+    assert ("timeoutSeconds" in verdict.message) == ("timeoutSeconds" in parts[-1])

@@ -7,8 +7,9 @@ import json
 import numpy as np
 import pytest
 
+from ensemble_runtime.config.analysis import SCALE_ROWS
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.evaluation.result_agreement import SCALE_ROWS, ResultComparator, flatten_result
+from ensemble_runtime.evaluation.result_agreement import ResultComparator, flatten_result
 
 NESTED = ItemSpec(name="result", datatype="BYTES", shape=(), encoding="JSON")
 NUMBER = ItemSpec(name="result", datatype="FP64", shape=())

@@ -82,7 +82,7 @@ class RecordGrouper:
         jobs = self._queue.list_jobs()
         records = _count_unstarted(jobs)
         collector = self._collector
-        # An analysis pauses for a multiple of the time that its records have taken.
+        # The server's own records are not part of the clients' traffic that the collector waits for.
         is_urgent = any(job.options.priority or job.options.is_background for job in jobs)
         if collector is None or is_urgent:
             return math.ceil(records / available_workers)

@@ -16,7 +16,6 @@ import random
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -28,14 +27,15 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
+from ensemble_runtime.dispatch.port import Outcome, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stacking import add_stacking
 from ensemble_runtime.dispatch.stage.leases import Item, ItemLease
 from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline, TransformStage
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.live_agreement import MirrorResult
 from ensemble_runtime.evaluation.result_agreement import read_result
-from ensemble_runtime.gateway.analysis import MAX_BYTES, MAX_ROWS, MIN_PAUSE_SECONDS, Mirror, time_versions
+from ensemble_runtime.gateway.analysis import MAX_BYTES, MAX_ROWS, Mirror, compute_pause, time_versions, wait_for_lease
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.analysis_table import MAX_MIRRORED_REQUESTS, AnalysisTable
 from ensemble_runtime.shm.arena import Arena
@@ -43,8 +43,6 @@ from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
 
-_PAUSE_FACTOR = 2
-"""The pause after a comparison, as a multiple of its duration. That includes the time in queues, so load extends it."""
 _MAX_ROUND_SECONDS = 1.0
 """A round runs each version twice, so a client's request waits behind about a quarter of it."""
 _OTHER_KEYS = "other keys"
@@ -197,7 +195,7 @@ class ItemMirror(Mirror):
             seconds = time.perf_counter() - started
             del requests[:count]
             self._request_seconds = seconds / count
-            await asyncio.sleep(max(MIN_PAUSE_SECONDS, _PAUSE_FACTOR * seconds))
+            await asyncio.sleep(compute_pause(seconds, self._gateways))
 
     async def _analyze_round(self, requests: Sequence[Sequence[Item]], *, is_retry: bool = False) -> None:
         results = await asyncio.gather(*map(self._run_versions, requests, self._timers))
@@ -232,20 +230,18 @@ class ItemMirror(Mirror):
             await self._analyze_round([items], is_retry=True)
 
     async def _lease(self, items: Sequence[Item]) -> ItemLease:
-        """Wait for capacity that no client's request is waiting for."""
         sizes = [sum(sizes) for sizes in zip(*(item.sizes for item in items), strict=True)]
-        while True:
-            with suppress(OverloadedError):
-                if not self._service.queue.entries:
-                    return self._stage.lease(len(items), items[0].shapes, sizes)
-            await asyncio.sleep(MIN_PAUSE_SECONDS)
+        allocate = partial(self._stage.lease, len(items), items[0].shapes, sizes)
+        return await wait_for_lease(self._service.queue, allocate, self._stage.release)
 
     async def _predict(self, pipeline: ItemPipeline, items: Sequence[Item], timer: int) -> MirrorResult | Outcome:
         """Run items through all steps of a version. Return the result, or else the failure."""
         config = pipeline.config
         first_rows = _FirstRows(config, self._table, timer)
         members = len(config.combined_members)
-        options = RequestOptions(min_members=members, individually=self._keeps_outputs, is_background=True)
+        options = RequestOptions(
+            OVERTAKING_PRIORITY, min_members=members, individually=self._keeps_outputs, is_background=True
+        )
         done: asyncio.Queue[Outcome] = asyncio.Queue()
         lease = await self._lease(items)
         try:
