@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from ensemble_operator.api.cpu_types import to_generic_type
-from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
 from ensemble_operator.manifests.fusion import split_groups_by_stage
@@ -148,7 +148,6 @@ def build_shard_config(
     predictions, has_kinds = spec.combination.predictions, any(output.kind for output in spec.outputs)
     # The digests in a samples file cover the ensemble's `predictions`.
     needs_predictions = has_kinds or any(member.classes for member in members) or spec.verification is not None
-    passes_non_finite = runtime_release >= _FIRST_RELEASE_WITH_NON_FINITE_SHARDS and can_pass_non_finite(spec)
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(_to_shard_member(m, None if has_kinds else predictions) for m in members),
@@ -159,7 +158,7 @@ def build_shard_config(
         shard=config.Shard(
             token_file=TOKEN_FILE,
             predictions=predictions if needs_predictions else None,
-            passes_non_finite=passes_non_finite or None,
+            passes_non_finite=_select_passes_non_finite(spec, runtime_release),
         ),
         serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
             update={"quorum": None, "gateways": None}
@@ -169,6 +168,12 @@ def build_shard_config(
         shared_layers=_list_sharing_members(plan),
         verification=resolve_verification_in_pod(spec.verification),
     )
+
+
+def _select_passes_non_finite(spec: EnsembleSpec, runtime_release: int) -> bool | None:
+    """Return None instead of False, so that the field is left out for an earlier runtime."""
+    has_field = runtime_release >= _FIRST_RELEASE_WITH_NON_FINITE_SHARDS
+    return True if has_field and can_pass_non_finite(spec) else None
 
 
 def to_runtime_member(member: MemberSpec, digest: str) -> Member:
