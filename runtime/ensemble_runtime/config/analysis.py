@@ -165,6 +165,8 @@ def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
         members = {name: pooled.members.get(name, Share()) + share for name, share in part.members.items()}
         disagreeing = Counter(pooled.disagreeing_rows) + Counter(part.disagreeing_rows)
         differences = (pooled.differences or ()) + (part.differences or ())
+        scale_rows = (pooled.scale_rows or 0) + (part.scale_rows or 0)
+        rate = (pooled.rows_per_second or 0) + (part.rows_per_second or 0)
         pooled = AnalysisSums(
             rows=pooled.rows + part.rows,
             members=pooled.members | members,
@@ -173,8 +175,8 @@ def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
             log_slowdown=pooled.log_slowdown + part.log_slowdown,
             differences=pool_differences(differences) or None,
             disagreeing_rows=dict(disagreeing.most_common(_MAX_KEYS)) or None,
-            scale_rows=(pooled.scale_rows or 0) + (part.scale_rows or 0) or None,
-            rows_per_second=(pooled.rows_per_second or 0) + (part.rows_per_second or 0) or None,
+            scale_rows=scale_rows or None,
+            rows_per_second=rate or None,
         )
     return pooled
 
@@ -221,8 +223,7 @@ def judge(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float = 0.0) 
         cause += f"; agreement {agreement:.2%} ({lower:.2%} to {upper:.2%}) on {rows.total:,} rows"
     if slowdown is not None and timings.total >= _MIN_TIMINGS:
         cause += f", slowdown {slowdown:.2f}x"
-    is_extended = reason == "Inconclusive" and any(each.is_excessive for each in differences)
-    if reason == "TooFewRows" or (is_extended and sums.mirrored_rows < _EXTENSION * analysis.min_rows):
+    if reason == "TooFewRows" or (reason == "Inconclusive" and _is_extended(analysis, sums, differences)):
         cause += _estimate_remaining_time(analysis, sums, elapsed_seconds)
     return Verdict(
         outcome=outcome,
@@ -361,6 +362,11 @@ def _summarize_differences(sums: AnalysisSums, differences: list[Difference], re
         if skipped:
             summary += f"; left out as constant, random or ignored: {', '.join(skipped[:_NAMED_KEYS])}"
     return f"{summary}; {sums.mirrored_rows:,} rows compared"
+
+
+def _is_extended(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> bool:
+    has_excess = any(difference.is_excessive for difference in differences)
+    return has_excess and sums.mirrored_rows < _EXTENSION * analysis.min_rows
 
 
 def _estimate_remaining_time(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float) -> str:

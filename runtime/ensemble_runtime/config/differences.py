@@ -205,7 +205,9 @@ def _select_measures(parts: Sequence[Difference]) -> Iterator[Difference]:
     if not measures or not are_stable:
         return
     are_ordered = _are_ordered(classes)
-    yield from (part for part in classes if not (are_ordered and part.moves_nearby))
+    for part in classes:
+        if not (are_ordered and part.moves_nearby):
+            yield part
 
 
 def _merge_numbers(parts: Sequence[Difference]) -> Sequence[Difference]:
@@ -226,5 +228,7 @@ def _are_ordered(classes: Sequence[Difference]) -> bool:
 
     This is a sign test at two standard deviations. Each value has one vote, so two swapped neighbors do not pass it.
     """
-    votes = [1 if part.moves_nearby else -1 for part in classes if part.paired]
-    return sum(votes) >= 2 * math.sqrt(len(votes))
+    changed = [part for part in classes if part.paired]
+    near = sum(part.moves_nearby for part in changed)
+    far = len(changed) - near
+    return near - far >= 2 * math.sqrt(len(changed))

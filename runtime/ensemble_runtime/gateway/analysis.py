@@ -2,8 +2,8 @@
 
 Mirrored requests go straight to the batcher, so no response, request metric or prediction log includes them.
 
-The analysis has a bounded share of a replica. Its requests pass those that wait without a priority, so a long queue
-does not starve it. It then pauses for a multiple of their time, so it cannot starve the clients either.
+The analysis has a bounded share of a replica. Its requests get capacity, and transform workers, before those that have
+no priority, so a long queue does not starve it. It then pauses for a multiple of their time, for the clients' sake.
 """
 
 from __future__ import annotations
@@ -264,7 +264,8 @@ class RowMirror(Mirror):
                 lease.input(i)[:] = b"".join(parts)
             np.asarray(nanoseconds)[:], self._table.slots[timer] = 0, lease.slot + 1
             seconds = _TIMEOUT_FACTOR * pipeline.timeout
-            options = RequestOptions(OVERTAKING_PRIORITY, seconds, len(config.members), seconds, individually=True)
+            # With a priority, a slow candidate would delay the very request whose rows were copied.
+            options = RequestOptions(0, seconds, len(config.members), seconds, individually=True)
             add_stacking(pipeline).submit(lease, options, done.put_nowait)
             outcome = await done.get()
             self._seconds += sum(nanoseconds) / 1e9 / len(config.devices)
