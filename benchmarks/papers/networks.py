@@ -11,8 +11,8 @@ from torch import nn
 
 CLASSES = 1000
 _CALIBRATION_IMAGES = 16
-_BATCH_NORM_BIAS = 1.5
-_LOGIT_SCALE = 0.05
+_BATCH_NORM_BIAS = 1.0
+_LOGIT_SCALE = 0.025
 """It keeps the rounding errors of TF32 below the runtime's tolerance, and the differences between images above it."""
 
 

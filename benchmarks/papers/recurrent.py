@@ -16,6 +16,7 @@ import onnx
 from numpy.typing import NDArray
 
 from benchmarks.papers.experiment import Experiment, Measurement, compute_difference
+from benchmarks.papers.machine import uses_stub_driver
 from benchmarks.papers.parts import CORE_ALONE, GPU_ALONE, LATENCY_PARTITION, MEMORY_PARTITION, MEMORY_SLOWDOWN
 from benchmarks.partition.recurrent_models import CLASSES, branches, encoder_decoder, stacked
 from ensemble_runtime.backends.onnx.model import OnnxModel
@@ -40,9 +41,9 @@ from ensemble_runtime.partition.schedule import SCARCE
 from ensemble_runtime.partition.search import NoScheduleError
 
 MODELS: dict[str, Callable[[], onnx.ModelProto]] = {
-    "LSTM 2 x 64, 16 steps": lambda: stacked("LSTM", 64, 2, 16),
     "GRU 2 x 64, 16 steps": lambda: stacked("GRU", 64, 2, 16),
     "LSTM 2 x 256": lambda: stacked("LSTM", 256, 2, 64),
+    "LSTM 2 x 256, 256 steps": lambda: stacked("LSTM", 256, 2, 256),
     "LSTM 8 x 256": lambda: stacked("LSTM", 256, 8, 64),
     "GRU 4 x 512": lambda: stacked("GRU", 512, 4, 64),
     "BiLSTM 2 x 512": lambda: stacked("LSTM", 512, 2, 64, both=True),
@@ -162,10 +163,14 @@ class Comparison:
     def _record(self, variant: str, timing: Timing, reference: Timing, plan: PartitionPlan | None = None) -> None:
         details = {"GPU MiB by NVML": f"{timing.gpu_bytes / _MIB:.0f}"}
         predicted = None
+        difference: float | None = compute_difference(timing.output, reference.output)
         if plan is not None:
             details |= _describe_partition(plan)
             predicted = 1e3 * plan.choice.schedule.makespan
-        difference = compute_difference(timing.output, reference.output)
+            if SCARCE in plan.choice.schedule.device and uses_stub_driver(os.environ):
+                # A partition calls ONNX Runtime's native session, where the stub's kernels do nothing.
+                difference = None
+                details["notes"] = "not compared: the stub driver computes no outputs for a partition"
         self._experiment.record(Measurement(self._name, variant, timing.milliseconds, predicted, difference, details))
 
 

@@ -166,16 +166,16 @@ def test_report_has_the_notice_first_and_every_failure(papers, outcome, is_rehea
 
 @pytest.mark.slow
 def test_real_classifier_tolerates_tf32_but_not_another_image(papers):
-    def round_to_tf32(tensor):
-        return ((tensor.contiguous().view(torch.int32) + (1 << 12)) & (-1 << 13)).view(torch.float32)
+    def truncate_to_tf32(tensor):
+        return (tensor.contiguous().view(torch.int32) & (-1 << 13)).view(torch.float32)
 
     classifier = papers.networks.build_classifier("resnet50", 224).requires_grad_(False)
     images = torch.from_numpy(papers.networks.make_images(2, 224))
     reference = classifier(images).numpy()
     for module in classifier.modules():
         if isinstance(module, torch.nn.Conv2d | torch.nn.Linear):
-            module.weight.data = round_to_tf32(module.weight.data)
-            module.register_forward_pre_hook(lambda _, inputs: round_to_tf32(inputs[0]))
+            module.weight.data = truncate_to_tf32(module.weight.data)
+            module.register_forward_pre_hook(lambda _, inputs: truncate_to_tf32(inputs[0]))
 
     tolerance = papers.experiment.TOLERANCE
     assert 0 < papers.experiment.compute_difference(classifier(images).numpy(), reference) < tolerance / 2
