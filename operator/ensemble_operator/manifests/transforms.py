@@ -42,6 +42,8 @@ _RECORD_SECONDS = 0.0
 """The same for a record, which needs no thread, and shares its messages with those of its group."""
 _FIRST_RELEASE_WITH_RECORD_WORKERS = 9
 _MAX_WAITING_WORKERS = 64
+_MAX_WAITING_BYTES = 2048 * MIB
+"""The memory of the workers that a plan adds to fill batches. Large records therefore get smaller batches."""
 _FORKED_WORKER_BYTES = 32 * MIB
 """The pages that a forked worker has written to, before those of its record."""
 _BYTES_PER_SECOND = 4e8
@@ -142,21 +144,25 @@ def _describe_record_workers(stage: TransformStage, spec: EnsembleSpec, profile:
     takes_files = any(tensor.media_types for tensor in options.inputs)
     waits_alone = options.predict or (takes_files and options.outputs is not None)
     shared_bytes = profile.transform.shared_bytes
-    stage = replace(
-        stage,
-        holds_worker=True,
-        max_waiting_workers=_MAX_WAITING_WORKERS if waits_alone and shared_bytes else IN_FLIGHT,
-        allows_in_place=allows_in_place(spec),
-        shares_calls=not options.predict,
-    )
-    if not shared_bytes:
-        return stage
-    record_bytes = max(0, max(point.memory_bytes for point in profile.points) - shared_bytes)
+    if shared_bytes:
+        record_bytes = max(0, max(point.memory_bytes for point in profile.points) - shared_bytes)
+        stage = replace(
+            stage,
+            shared_bytes=_WORKER_BYTES + shared_bytes,
+            worker_bytes=_FORKED_WORKER_BYTES + _MEMORY_HEADROOM * record_bytes,
+            idle_worker_bytes=_FORKED_WORKER_BYTES + record_bytes,
+        )
+
+    forks_for_waiting = waits_alone and bool(shared_bytes)
+    waiting_workers = _MAX_WAITING_WORKERS if forks_for_waiting else IN_FLIGHT
+    if stage.has_fixed_workers and not forks_for_waiting:
+        waiting_workers = 0
     return replace(
         stage,
-        shared_bytes=_WORKER_BYTES + shared_bytes,
-        worker_bytes=_FORKED_WORKER_BYTES + _MEMORY_HEADROOM * record_bytes,
-        idle_worker_bytes=_FORKED_WORKER_BYTES + record_bytes,
+        holds_worker=True,
+        max_waiting_workers=min(waiting_workers, _MAX_WAITING_BYTES // stage.worker_bytes),
+        allows_in_place=allows_in_place(spec),
+        shares_calls=not options.predict,
     )
 
 

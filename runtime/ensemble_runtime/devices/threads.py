@@ -24,6 +24,18 @@ _THREAD_VARIABLES = (
     "NUMEXPR_NUM_THREADS",
     "OPENCV_FOR_THREADS_NUM",
 )
+_PROGRAM_VARIABLES = (
+    "POLARS_MAX_THREADS",
+    "RAYON_NUM_THREADS",  # tokenizers
+    "TF_NUM_INTEROP_THREADS",
+    "TF_NUM_INTRAOP_THREADS",
+)
+
+
+def limit_program_threads() -> None:
+    """Like `limit_threads` with 1, and also for the libraries of a user's program that have not started a pool yet."""
+    limit_threads(1)
+    os.environ.update(dict.fromkeys(_PROGRAM_VARIABLES, "1"))
 
 
 def limit_threads(count: int) -> None:

@@ -25,7 +25,7 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
 from ensemble_runtime.config.transforms.spec import derive_request_signature, get_memory_budget, list_transform_files
 from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
-from ensemble_runtime.devices.threads import limit_threads
+from ensemble_runtime.devices.threads import limit_program_threads
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
@@ -36,6 +36,7 @@ from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.transforms.sampling import unpad_texts
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.verification.known_outputs import KnownOutputs
+from ensemble_runtime.verification.replay import Replay
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +46,7 @@ _MIN_SECONDS = 1.0
 """The timed CPU seconds of a profile, over all batch sizes. Shorter timings follow the noise of a shared machine."""
 _MAX_SECONDS = 3.0
 """No further item is started after this time."""
+_MAX_REQUESTS = 128
 _SHORTEST_SECONDS = 1e-7
 """A profile's time must be positive."""
 
@@ -66,23 +68,28 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         for key, source in sources.items()
     }
     given = None if request.data is None else _read_items(request.data)
-    stored = _read_stored_request(request, cache)
-    limit_threads(1)  # the CPU time would include threads that only spin
+    stored = _read_stored_requests(request, cache)
+    limit_program_threads()  # the CPU time would include threads that only spin
     before = read_process_memory()["VmRSS"]
     watch = ForkWatch()
     chain = load_chain(request, files, example_shape=request.item_shape)
     loaded = read_process_memory()["VmHWM"]
     is_forked = isinstance(chain.transforms[0], RecordTransform) and watch.find_obstacle() is None
+    is_forked &= len(chain.transforms) == 1
+    # Loading may have had a higher peak than a record has, but each forked worker adds that of its record.
+    released = _reset_peak(loaded) if is_forked else 0
 
-    measurement = _measure_chain(chain, len(request.members), given, stored)
+    measurement = _measure_chain(chain, len(request.members), given, next(iter(stored), None))
+    if isinstance(chain.transforms[0], RecordTransform):
+        _run_largest_request(chain, stored)
 
     # A pod requests a memory budget as a whole, so the memory of the items would count twice.
     has_budget = get_memory_budget(request.transforms) is not None
-    peak = loaded if has_budget else read_process_memory()["VmHWM"]
+    peak = loaded if has_budget else read_process_memory()["VmHWM"] + released
     peak += _sum_reserved_bytes(chain.transforms)
     unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
     facts = ItemFacts(item=measurement.item, itemBytes=measurement.item_bytes, files=unpinned)
-    if is_forked and len(chain.transforms) == 1:
+    if is_forked:
         facts["sharedBytes"] = max(1, loaded - before)
     if measurement.rows is not None:
         facts["rowsPerItem"] = measurement.rows
@@ -100,6 +107,21 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     ]
 
 
+def _reset_peak(peak_bytes: int) -> int:
+    """Start a new measurement of the peak memory, and return how far below the last peak it starts."""
+    trim_heap()
+    reset_peak_memory()
+    return max(0, peak_bytes - read_process_memory()["VmHWM"])
+
+
+def _run_largest_request(chain: Chain, stored: Sequence[StoredRequest]) -> None:
+    """The time is that of the first record, but a worker needs the memory of the largest."""
+    complete = [request for request in stored if request.batches]
+    largest = max(complete, key=lambda request: request.size, default=None)
+    if largest is not None and largest is not stored[0]:
+        Replay(chain, largest).run()
+
+
 def _sum_reserved_bytes(transforms: Sequence[object]) -> int:
     return sum(transform.reserved_bytes for transform in transforms if isinstance(transform, RecordTransform))
 
@@ -114,20 +136,20 @@ class _Measurement:
     item_bytes: int = 0
 
 
-def _read_stored_request(request: TransformProfileRequest, cache: Path) -> StoredRequest | None:
-    """Return the first request of the samples file, if it has the inputs of the signature."""
+def _read_stored_requests(request: TransformProfileRequest, cache: Path) -> Sequence[StoredRequest]:
+    """Return the requests of the samples file, if they have the inputs of the signature."""
     if request.verification is None:
-        return None
+        return ()
     try:
         file = fetch(request.verification.source, cache, max_bytes=MAX_FILE_BYTES)
-        requests = read_samples(file.path, max_requests=1).requests
+        requests = read_samples(file.path, max_requests=_MAX_REQUESTS).requests
     except EnsembleError as error:  # `verify --write` must be able to replace a damaged file
         logger.warning("the transforms are profiled without the stored samples: %s", error)
-        return None
+        return ()
     specs = derive_request_signature(request).inputs
     if not requests or requests[0].inputs.keys() != {spec.name for spec in specs}:
-        return None
-    return requests[0]
+        return ()
+    return requests
 
 
 def _take_first_item(chain: Chain, stored: StoredRequest) -> Tensors:

@@ -2130,7 +2130,9 @@ spec:
                   transformWorkers:
                     description: 'Number of worker processes that run `transforms`, divided among the gateways. Default: as
                       many as the plan needs, and at least two for each gateway, or one if all transforms are batched. A worker
-                      of saved record functions runs one record at a time.'
+                      of saved record functions runs one record at a time, so a plan with cells on GPUs forks further workers
+                      for the records that wait for a batch. If `predict` itself runs on GPUs, this is the number for each
+                      GPU.'
                     maximum: 256
                     minimum: 1
                     type: integer

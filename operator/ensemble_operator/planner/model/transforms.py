@@ -56,7 +56,7 @@ class TransformStage:
     holds_worker: bool = False
     """Whether an item keeps its worker until it ends, as a record of saved functions does."""
     max_waiting_workers: int = 0
-    """The most workers that a plan adds, so that the batches of its GPUs fill."""
+    """The most workers that a plan adds, also to fixed ones, so that the batches of its GPUs fill."""
     allows_in_place: bool = False
     """Whether the workers may compute the members themselves, if the plan has only CPUs."""
     shares_calls: bool = True
@@ -68,11 +68,10 @@ class TransformStage:
         """Return the bytes that so many workers need, with their items."""
         return workers * self.worker_bytes + self.budget_bytes + self.shared_bytes
 
-    def count_workers(self, busy_cores: float) -> int:
-        """Return the number of workers that can keep so many cores busy."""
-        if self.has_fixed_workers:
-            return self.workers
-        return min(max(self.workers, math.ceil(busy_cores - 1e-6)), MAX_TRANSFORM_WORKERS)
+    def count_workers(self, busy_cores: float, waiting: float = 0.0) -> int:
+        """Return the number of workers that can keep so many cores busy, while others wait for a batch."""
+        needed = (self.workers if self.has_fixed_workers else busy_cores) + waiting
+        return min(max(self.workers, math.ceil(needed - 1e-6)), MAX_TRANSFORM_WORKERS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,17 +161,18 @@ def plan_transforms(
     capacity = min(cpu_capacity, worker_capacity)
     busy_cores = min(member_rate, capacity) * stage.seconds
     busy_workers = busy_cores
+    waiting = 0.0
     if stage.holds_worker:
         # While one batch computes, the records of the next must already wait.
         waiting = min(2 * batch_rows / (stage.rows or 1), stage.max_waiting_workers)
-        busy_workers += min(member_rate, capacity) * member_seconds + waiting
+        busy_workers += min(member_rate, capacity) * member_seconds
     # On shared cores, whichever takes more of the time is the bottleneck.
     takes_most_time = stage.seconds > member_seconds or worker_capacity < cpu_capacity
     return TransformPlan(
         stage=stage,
         cores=math.ceil(min(spare, busy_cores) - 1e-6) if stage.is_local else stage.cores,
         shared_cores=member_cores,
-        workers=stage.workers_per_gpu * gpus or stage.count_workers(busy_workers),
+        workers=stage.workers_per_gpu * gpus or stage.count_workers(busy_workers, waiting),
         member_rate=member_rate,
         capacity=capacity,
         is_bottleneck=capacity < member_rate and takes_most_time,

@@ -13,7 +13,7 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.spec import runs_records
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota, trim_heap
-from ensemble_runtime.devices.threads import limit_threads
+from ensemble_runtime.devices.threads import limit_program_threads, limit_threads
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.versions import LiveVersion
@@ -50,7 +50,7 @@ def prepare_process(arena: Arena, worker: int) -> int:
     else:
         hide_gpus()
     if runs_records(arena.config):  # their concurrency comes from processes, and a pool would not survive a fork
-        limit_threads(1)
+        limit_program_threads()
         return 1
     cores = min(len(os.sched_getaffinity(0)), core_quota())
     # A pool's threads wait for each other, so those that a transform does not size itself avoid the cells' cores.
