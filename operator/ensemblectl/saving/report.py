@@ -40,6 +40,8 @@ class SaveReport:
     """With a `predict` that has used a GPU: whether its workers run on GPUs, or only its members."""
     precisions: Mapping[str, str] = field(default_factory=dict)
     """A description for each member that computes in 16 bits."""
+    padding: Mapping[str, str] = field(default_factory=dict)
+    """For each member that gets tokens and a mask: whether texts of different lengths share its batches."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -58,6 +60,7 @@ class SaveReport:
             lines.append(self.placement)
         lines += _group_lines(self.calls)
         lines += _group_lines(self.precisions)
+        lines += _group_lines(self.padding)
         lines += _group_lines(self.acceleration)
         if self.restart_cause:
             lines.append(f"this version needs a restart or new pods: {self.restart_cause}")

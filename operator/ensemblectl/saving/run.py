@@ -41,6 +41,7 @@ from ensemblectl.saving.reading.sample import Sample, read_sample, split_array
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.running.user_state import preserve_user_state
 from ensemblectl.saving.tensors.limits import list_limits
+from ensemblectl.saving.tensors.padding import describe_paddings
 from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writers.acceleration import describe_acceleration
 from ensemblectl.saving.writing.background import write_background
@@ -219,6 +220,7 @@ def _write_folder(
         calls=observation.calls,
         placement=observation.placement,
         precisions=describe_precisions(models),
+        padding=describe_paddings(plain, observation.signature),
     )
 
 

@@ -151,6 +151,17 @@ class Call(_Stored):
         return self.library == "torch-autograd"
 
 
+class TokenPadding(_Stored):
+    """The way to lengthen some tokens without changing an output; see `functions.padding`."""
+
+    fills: dict[str, int]
+    """The value that is appended to each tensor whose first axis after the batch axis counts tokens."""
+    mask: str
+    """The tensor whose fill marks a token as padding."""
+    token_axes: dict[str, tuple[int, ...]] = {}
+    """By ``OUTPUT@MEMBER``, the axes that count tokens."""
+
+
 class FunctionLayout(_Stored):
     """A preprocessing function."""
 
@@ -158,6 +169,7 @@ class FunctionLayout(_Stored):
     arguments: Value
     selection: tuple[str | int, ...] | None = None
     """For members without a function: the keys of the record that they receive."""
+    padding: TokenPadding | None = Field(None, exclude_if=not_)
 
 
 class MemberLayout(_Stored):

@@ -287,7 +287,7 @@ class ItemFunctions(_Stages, SavedRecordFunctions):
         preprocessed = time.perf_counter()
         outputs = context.members.predict(MemberCall(rows))
         del rows  # those of a scan are large
-        if not isinstance(context.members, ComputedCall):
+        if context.members.computes_calls:
             self._costs.record(started, preprocessed)
         if self._last_function is None:
             return [take_row(outputs, 0)]

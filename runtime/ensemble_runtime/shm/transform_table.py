@@ -50,6 +50,8 @@ class TransformTable:
         self.exits_since_ready = allocator.words(count)
         self.has_stopped_merging = allocator.words(WORKER_SETS)
         """By set: 1 after one of its workers has found that an item depends on the other items of its batch."""
+        self.has_stopped_padding = allocator.words(WORKER_SETS)
+        """By set: whether padding has changed the output of a live call."""
         self.switched_off = [allocator.words(members) for _ in range(WORKER_SETS)]
         """By set and member: 1 once all its calls run on the model's own method."""
         self.tuning_caches = [_allocate_caches(allocator, members) for _ in range(WORKER_SETS)]

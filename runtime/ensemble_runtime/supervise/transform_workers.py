@@ -78,6 +78,7 @@ def _stop_worker_set(arena: Arena, worker_set: int, processes: Sequence[ProcessR
         table.switched_off[worker_set][member] = 0
         TuningCache().move_to(cache)
     table.has_stopped_merging[worker_set] = 0
+    table.has_stopped_padding[worker_set] = 0
     table.is_running[worker_set] = 0
 
 

@@ -106,11 +106,21 @@ class Members(ABC):
 
     runs_side_by_side = True
     """Whether a call of several members takes no longer than one of the slowest."""
+    computes_calls = False
+    """Whether a call takes the members' time. Known outputs, as in the stored check, take none."""
     read_clock: Callable[[], float] = staticmethod(time.perf_counter)
 
     @abstractmethod
     def predict(self, call: MemberCall) -> Tensors:
         """Return the outputs for some rows. `predict` runs the own method of a member whose outputs are absent."""
+
+    def pad_rows(self, rows: Tensors) -> Tensors:
+        """Return the rows in the shape in which `predict` computes them, or the same object if that is theirs."""
+        return rows
+
+    def trim_outputs(self, call: MemberCall, outputs: Tensors) -> Tensors:
+        """Return the outputs of a call, given those for its rows from `pad_rows`."""
+        return outputs
 
     def choose_place(self, member: str, size: int) -> Place:
         """Return where a call of `predict` runs, given the size class of its arguments."""

@@ -26,6 +26,7 @@ from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.null_words import add_literal_values
+from ensemblectl.saving.tensors.padding import add_paddings
 from ensemblectl.saving.tensors.probes import run_probes
 from ensemblectl.saving.tensors.rules import Weighting, attach_rule, set_up_rule
 from ensemblectl.saving.tensors.signature import derive_signature
@@ -58,6 +59,7 @@ def observe_stages(workspace: Workspace, definition: Definition, weighting: Weig
 
     probes = run_probes(plain, sample, record, workspace.make_folder(), has_dtypes=hasattr(data, "dtypes"))
     signature = add_literal_values(derive_signature(plain, record, runs, probes, warnings), data)
+    signature = add_paddings(plain, signature)
     rule = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
     clock = find_clock_use(plain, signature, runs, warnings)
     drift = measure_drift(plain, signature, rule, runs, own_outputs, warnings)

@@ -23,6 +23,7 @@ from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.prober import Prober, silence_output
+from ensemblectl.saving.tensors.padding import list_padded_rows
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writers import tabular
 from ensemblectl.saving.writers.causes import describe_failure
@@ -155,7 +156,8 @@ def _choose_network_examples(task: Task, signature: Signature) -> list[Example]:
     chosen = list({id(example): example for example in chosen}.values())
 
     row = _conform({name: values[:1] for name, values in signature.rows[0].items()}, task.inputs)
-    return chosen + run_examples(task, list_other_sizes(task, row))
+    padded = list_padded_rows(signature, task.model.function, row)
+    return chosen + run_examples(task, [*list_other_sizes(task, row), *padded])
 
 
 def _write_python_member(task: Task) -> StoredMember:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -12,6 +13,7 @@ from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import CallSample, MemberCall, Place
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
+from ensemble_runtime.workers.transform.padder import Padder
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _SAMPLE_INTERVAL = 200
@@ -32,11 +34,13 @@ class CellMembers(GuardedMembers):
         commands: Iterator[Command],
         specs: Sequence[ItemSpec],
         sampled: frozenset[str],
+        padder: Padder,
     ) -> None:
         """`specs` are the inputs of a row. Some calls of the `sampled` members also run on their own methods."""
         super().__init__(guards, session)
         self._commands = commands
         self._specs = specs
+        self._padder = padder
         self._calls_until_sample = dict.fromkeys(sampled, 0)
         self.reads_members = False
         """Whether the code needs each member's own outputs."""
@@ -74,6 +78,19 @@ class CellMembers(GuardedMembers):
         Raises:
             TaskDropped: The request has ended.
         """
+        rows = self.pad_rows(call.rows)
+        outputs = self._predict_exactly(call._replace(rows=rows))
+        return outputs if rows is call.rows else self.trim_outputs(call, outputs)
+
+    def pad_rows(self, rows: Tensors) -> Tensors:
+        """See `Members.pad_rows`. Outputs that the gateway reads itself could be neither trimmed nor checked."""
+        return rows if self.hands_over else self._padder.pad(rows)
+
+    def trim_outputs(self, call: MemberCall, outputs: Tensors) -> Tensors:
+        """See `Members.trim_outputs`."""
+        return self._padder.trim(call.rows, outputs, partial(self._predict_exactly, call))
+
+    def _predict_exactly(self, call: MemberCall) -> Tensors:
         if self._is_dropped:
             raise TaskDropped
         with self._session.pause_group_timer():

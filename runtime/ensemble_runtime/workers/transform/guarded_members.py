@@ -57,6 +57,8 @@ class MemberGuards:
 class GuardedMembers(Members):
     """The base class of a serving worker's members, wherever they compute."""
 
+    computes_calls = True
+
     def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
         self._guards = guards
         self._session = session

@@ -17,6 +17,8 @@ from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.layout import TokenPadding
+from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.shm.transform_channel import Answered, Dropped, Failed, Finished, Reply, Start
 from ensemble_runtime.shm.transform_table import TransformTable
 from ensemble_runtime.transforms.base import Tensors
@@ -25,6 +27,7 @@ from ensemble_runtime.workers.transform.cell_members import CellMembers, TaskDro
 from ensemble_runtime.workers.transform.gpu import check_context
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
 from ensemble_runtime.workers.transform.local_members import LocalMembers
+from ensemble_runtime.workers.transform.padder import Padder
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _REPORT_SECONDS = 0.05
@@ -55,7 +58,10 @@ class RecordRunner:
         else:
             is_first_worker = session.worker % table.count == 0
             sampled = _list_sampled_members(config, transform) if is_first_worker else frozenset()
-            self._members = CellMembers(guards, session, self._commands, transform.context.parts.inputs, sampled)
+            worker_set = table.find_set(session.worker)
+            padder = Padder(_list_paddings(transform), config, table.has_stopped_padding[worker_set : worker_set + 1])
+            specs = transform.context.parts.inputs
+            self._members = CellMembers(guards, session, self._commands, specs, sampled, padder)
 
     def serve(self) -> None:
         """Run each task, until the gateway has gone.
@@ -117,6 +123,11 @@ class RecordRunner:
         if unknown_categories:
             return {**outcome, UNKNOWN_CATEGORIES: np.array(unknown_categories, object)}
         return outcome
+
+
+def _list_paddings(transform: RecordTransform) -> list[TokenPadding]:
+    assert isinstance(transform, SavedRecordFunctions)
+    return [function.padding for function in transform.layout.functions if function.padding is not None]
 
 
 def _list_sampled_members(config: RuntimeConfig, transform: RecordTransform) -> frozenset[str]:

@@ -125,8 +125,5 @@ def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: 
 
 
 def _warn_of_libraries() -> list[str]:
-    remedy = "only the GPU code of torch is observed and kept on a GPU"
-    return [
-        f"{name} may have used a GPU here, and may be served on the CPU; {remedy}"
-        for name in list_other_gpu_libraries()
-    ]
+    consequence = "may be served on the CPU, because only torch's use of a GPU is observed"
+    return [f"{name} has loaded its GPU code, but {consequence}" for name in list_other_gpu_libraries()]

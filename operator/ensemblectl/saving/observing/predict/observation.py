@@ -36,6 +36,7 @@ from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.running.plain import PlainEnsemble, Run, measure_flats
 from ensemblectl.saving.running.user_state import preserve_user_state
 from ensemblectl.saving.tensors.null_words import add_literal_values
+from ensemblectl.saving.tensors.padding import add_paddings
 from ensemblectl.saving.tensors.probes import run_probes
 from ensemblectl.saving.tensors.signature import Signature, derive_signature
 
@@ -235,6 +236,7 @@ def _derive_signature(
     probes = replace(probes, resized=_list_rounds(probes.resized))
     # A record that the tensors do not allow runs on the originals, so the warnings about such records do not apply.
     signature = derive_signature(plain, record, [*_list_rounds(runs), *batches], probes, [])
+    signature = add_paddings(plain, signature)
     kept = {id(run.sample) for run in signature.runs}
     return add_literal_values(signature, workspace.data), [run for run in probes.missing if id(run.sample) in kept]
 
