@@ -1274,9 +1274,10 @@ spec:
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
                       'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'gpu',
-                      'named_results', 'sent_records', 'exact_results', 'list_records'].filter(name, dyn(self).options[?name].hasValue()).size()
+                      'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records', 'varying_results'].filter(name,
+                      dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
-                      exactResults, listRecords, gpu
+                      exactResults, listRecords, gpu, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1395,6 +1396,8 @@ spec:
                         - listRecords <boolean>: Each record is a bare list, which the only input holds. Default: false.
 
                         - gpu <object>: The workers of `predict` run on GPUs, with all its models.
+
+                        - varyingResults <array>: The keys of each part of the result that is never compared, such as a timestamp.
 
 
                         Letterbox: Resizes an image without distortion, centers it between borders, and maps boxes and masks
@@ -1611,7 +1614,7 @@ spec:
                         required:
                         - uri
                       description: The files that this type of transform reads, by role.
-                      maxProperties: 16
+                      maxProperties: 132
                       minProperties: 1
                       type: object
                     allowPickle:

@@ -93,6 +93,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.exactResults": 9,
     "transforms.options.listRecords": 9,
     "transforms.options.gpu": 9,
+    "transforms.options.varyingResults": 9,
     "transforms.options.inputs.jsonOnlyKeys": 8,
     "transforms.options.outputs.jsonOnlyKeys": 8,
     "members.engines.pin=*pipeline*": 8,

@@ -193,8 +193,12 @@ class HealthReader:
             counters += np.asarray(table.member_counters[worker][first : first + MEMBER_COUNTERS])
         batches, rows, nanoseconds, errors = counters.tolist()
         serving = [table.pids[worker] for worker in self._list_serving_workers() if worker in workers]
+        member = self._arena.geometry.member_of[cell]
+        times = table.call_nanoseconds[self._arena.versions.read().current.worker_set]
+        own_time, member_time = times[2 * member : 2 * member + 2]
         return replace(
             status,
+            speedup=round(own_time / member_time, 2) if member_time else None,
             pid=next(iter(serving), 0),
             restarts=sum(table.restarts[worker] for worker in workers),
             batches=batches,

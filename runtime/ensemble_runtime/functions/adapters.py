@@ -12,6 +12,15 @@ from ensemble_runtime.functions.row_order import check_row_order
 
 TEXT_KEY = "text"
 """The key of each string, if `data` is a list of strings."""
+FILE_KEY = "file"
+"""The key of each file, if `data` is a folder of files."""
+FILE_FORMS = {
+    "path": "its `pathlib.Path`",
+    "name": "its path as a string",
+    "bytes": "its content as bytes",
+    "record": f'a record with its `pathlib.Path` under "{FILE_KEY}"',
+}
+"""The arguments that a function may expect for such a file, with their descriptions."""
 
 
 def forward_record(record: Any) -> Any:
@@ -74,3 +83,24 @@ def call_without_gradients(function: Callable[[Any], Any], argument: Any) -> Any
 
     with torch.no_grad():
         return function(argument)
+
+
+def call_with_file(function: Callable[[Any], Any], form: str, records: Any) -> Any:
+    """Call a project's function with a file in one of `FILE_FORMS`, or with several if it is batched."""
+
+    def convert(record: Any) -> Any:
+        path = record[FILE_KEY]
+        return {"path": path, "name": str(path), "record": record}.get(form) or path.read_bytes()
+
+    return function(list(map(convert, records)) if isinstance(records, list) else convert(records))
+
+
+def call_with_file_names(function: Callable[[Any], Any], keys: tuple[str, ...], records: Any) -> Any:
+    """Call a project's function with the names of some files as strings, because `data` has them so."""
+
+    def convert(record: Any) -> Any:
+        return {key: str(value) if key in keys else value for key, value in record.items()}
+
+    if hasattr(records, "assign"):
+        return function(records.assign(**{key: records[key].map(str) for key in keys}))
+    return function(list(map(convert, records)) if isinstance(records, list) else convert(records))

@@ -223,6 +223,14 @@ class GpuLayout(_Stored):
     """Whether it has used another GPU than the first, which is the only one that a worker has."""
 
 
+class ModelIdentity(_Stored):
+    """How a server recognizes a model of a project."""
+
+    module: str
+    class_name: str
+    fingerprint: str
+
+
 class PredictLayout(_Stored):
     """A function that calls the members itself."""
 
@@ -238,6 +246,8 @@ class PredictLayout(_Stored):
     """See `Placement`. It applies only on a CPU."""
     gpu: GpuLayout | None = Field(None, exclude_if=not_)
     """Set if its workers are meant to run on GPUs."""
+    identities: dict[str, ModelIdentity] | None = Field(None, exclude_if=lambda identities: identities is None)
+    """Set if the function is that of a project, which loads its models itself. By the name of each model."""
 
 
 class OriginalLayout(_Stored):

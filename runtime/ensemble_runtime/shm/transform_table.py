@@ -54,6 +54,8 @@ class TransformTable:
         """By set: whether padding has changed the output of a live call."""
         self.switched_off = [allocator.words(members) for _ in range(WORKER_SETS)]
         """By set and member: 1 once all its calls run on the model's own method."""
+        self.call_nanoseconds = [allocator.words(2 * members) for _ in range(WORKER_SETS)]
+        """By set, in place: for each member, the time of its own method and then its own, in the latest samples."""
         self.tuning_caches = [_allocate_caches(allocator, members) for _ in range(WORKER_SETS)]
         """By set and member: the engines of an ensemble that runs in place."""
         self.group_since = allocator.words(count)

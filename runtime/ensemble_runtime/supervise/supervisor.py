@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import secrets
 import select
 import signal
 import socket
@@ -23,6 +24,7 @@ from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConf
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
 from ensemble_runtime.config.transforms.spec import format_file_key, list_transform_files, runs_records
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
@@ -137,6 +139,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
     Raises:
         EnsembleError: The runtime could not start; no process is left behind.
     """
+    os.environ[REPLICA_VARIABLE] = secrets.token_hex(8)
     config = fit_default_queue(config)
     changes_in_place = updates is not None or PROVISIONAL_VARIABLE in os.environ
     updater = Updater(UpdateFile(updates, config), cache) if changes_in_place else None

@@ -76,6 +76,7 @@ def _stop_worker_set(arena: Arena, worker_set: int, processes: Sequence[ProcessR
         table.load_errors[worker].set("")
     for member, cache in enumerate(table.tuning_caches[worker_set]):
         table.switched_off[worker_set][member] = 0
+        table.call_nanoseconds[worker_set][2 * member + 1] = 0
         TuningCache().move_to(cache)
     table.has_stopped_merging[worker_set] = 0
     table.has_stopped_padding[worker_set] = 0

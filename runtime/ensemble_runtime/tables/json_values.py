@@ -10,7 +10,7 @@ import dataclasses
 import json
 import math
 from base64 import b64encode
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Set
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -142,10 +142,28 @@ def list_json_leaves(value: Any, path: JsonPath = ()) -> Iterator[tuple[JsonPath
         yield from list_json_leaves(item, (*path, key))
 
 
-def pair_json_leaves(expected: str, actual: str) -> list[tuple[JsonPath, Any, Any]] | None:
+def clear_json_parts(value: Any, parts: Collection[tuple[str, ...]]) -> Any:
+    """Return a parsed value with null for each of these parts. Their keys apply to every element of an array."""
+    if not parts:
+        return value
+    if () in parts:
+        return None
+    if isinstance(value, list):
+        return [clear_json_parts(item, parts) for item in value]
+    if not isinstance(value, dict):
+        return value
+    cleared = {}
+    for key, item in value.items():
+        cleared[key] = clear_json_parts(item, [keys[1:] for keys in parts if keys[0] == key])
+    return cleared
+
+
+def pair_json_leaves(
+    expected: str, actual: str, ignored: Collection[tuple[str, ...]] = ()
+) -> list[tuple[JsonPath, Any, Any]] | None:
     """Return the path and both values of each leaf, or None if the texts differ in their keys or lengths."""
-    expected_leaves = dict(list_json_leaves(json.loads(expected)))
-    actual_leaves = dict(list_json_leaves(json.loads(actual)))
+    expected_leaves = dict(list_json_leaves(clear_json_parts(json.loads(expected), ignored)))
+    actual_leaves = dict(list_json_leaves(clear_json_parts(json.loads(actual), ignored)))
     if expected_leaves.keys() != actual_leaves.keys():
         return None
     return [(path, value, actual_leaves[path]) for path, value in expected_leaves.items()]

@@ -20,6 +20,10 @@ Results = Mapping[str, Sequence[Array] | Array]
 FindMismatches = Callable[[ValuePair, float], Array]
 """Returns whether each row differs by more than a tolerance."""
 
+VaryingKeys = Collection[tuple[str, ...]]
+"""See `FunctionsOptions.list_varying_keys`."""
+ListVaryingKeys = Callable[[str], VaryingKeys]
+
 _MASK_SHARE = 1e-4
 """In FP32, the share of a result's labels that may differ. Some pixels of a large mask are always near a tie."""
 _MIN_DECODED_VALUES = 256
@@ -76,9 +80,12 @@ class PairedValues:
     actual: list[Array] = field(default_factory=list)
     is_json: bool = False
     """Whether each value is a JSON text. Its floats then have the tolerance, and all else must be equal."""
+    varying: VaryingKeys = ()
 
     def add(self, record: int, expected: Array, actual: Array) -> None:
         """Append one row, or the result of one record."""
+        if () in self.varying:
+            actual = expected
         self.records.append(record)
         self.expected.append(decode_texts(expected))
         self.actual.append(decode_texts(actual))
@@ -118,7 +125,7 @@ class PairedValues:
         floats_by_keys: dict[JsonPath, PairedValues] = {}
         mismatched = set()
         for row, (expected, actual) in enumerate(zip(self.expected, self.actual, strict=True)):
-            leaves = pair_json_leaves(expected.item(), actual.item())
+            leaves = pair_json_leaves(expected.item(), actual.item(), self.varying)
             if leaves is None:
                 mismatched.add(row)
                 continue
@@ -139,9 +146,11 @@ class PairedValues:
         return sorted(mismatched), largest
 
 
-def is_same_result(expected: Array, actual: Array, tolerance: Tolerance, *, is_json: bool = False) -> bool:
+def is_same_result(
+    expected: Array, actual: Array, tolerance: Tolerance, *, is_json: bool = False, varying: VaryingKeys = ()
+) -> bool:
     """Return whether two values of one record's result agree. Floats have the tolerance, also inside JSON."""
-    paired = PairedValues("", is_json=is_json)
+    paired = PairedValues("", is_json=is_json, varying=varying)
     paired.add(0, expected, actual)
     return not paired.compare(tolerance).mismatched_rows
 
@@ -158,10 +167,15 @@ def decode_texts(values: Array) -> Array:
 
 
 def pair_results(
-    requests: Sequence[StoredRequest], served: Sequence[Results], json_names: Collection[str] = ()
+    requests: Sequence[StoredRequest],
+    served: Sequence[Results],
+    json_names: Collection[str] = (),
+    list_varying_keys: ListVaryingKeys = lambda _: (),
 ) -> list[PairedValues]:
     """Pair each stored result with the served one. `served` has the response to each request."""
-    pairs = [PairedValues(name, is_json=name in json_names) for name in requests[0].results]
+    pairs = []
+    for name in requests[0].results:
+        pairs.append(PairedValues(name, is_json=name in json_names, varying=list_varying_keys(name)))
     for request, response in zip(requests, served, strict=True):
         for paired in pairs:
             for expected, actual in zip(request.results[paired.name], response[paired.name], strict=True):

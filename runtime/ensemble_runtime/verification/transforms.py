@@ -21,6 +21,7 @@ from ensemble_runtime.transforms.base import InvalidItemError
 from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors
 from ensemble_runtime.verification.comparison import (
+    ListVaryingKeys,
     PairedValues,
     allow_decisions,
     find_decoding_mismatches,
@@ -61,6 +62,9 @@ class TransformCheck:
         self._rows = [PairedValues(spec.name) for spec in chain.row_signature.inputs]
         self._results: dict[str, PairedValues] = {}
         self._json_names = {spec.name for spec in chain.signature.outputs if spec.is_json}
+        self._list_varying_keys: ListVaryingKeys = lambda _: ()
+        if isinstance(options, FunctionsOptions):
+            self._list_varying_keys = options.list_varying_keys
         self._failures: dict[tuple[str, bool], StepMismatch] = {}
         self._next_record = 0
         self.checked_records = 0
@@ -89,7 +93,8 @@ class TransformCheck:
             return
 
         for name, values in request.results.items():
-            paired = self._results.setdefault(name, PairedValues(name, is_json=name in self._json_names))
+            empty = PairedValues(name, is_json=name in self._json_names, varying=self._list_varying_keys(name))
+            paired = self._results.setdefault(name, empty)
             for record, expected, actual in zip(records, values, replay.results[name], strict=True):
                 paired.add(record, expected, actual)
 

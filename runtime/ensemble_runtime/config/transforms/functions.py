@@ -10,6 +10,11 @@ from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, Tra
 FUNCTIONS_ROLE = "functions"
 RESULTS_ROLE = "results"
 ORIGINALS_ROLE = "originals"
+PROJECT_ROLE = "project"
+LARGE_FILE_ROLES = tuple(f"project-{number}" for number in range(1, 129))
+"""Each large file of a project has one, so that it is uploaded and cached by its own digest."""
+REPLICA_VARIABLE = "ENSEMBLES_REPLICA_TOKEN"
+"""The environment variable by which the processes of a replica find their one copy of a project."""
 LIST_KEY = "input"
 """The key of each record that is a bare list."""
 
@@ -27,7 +32,7 @@ class FunctionsOptions(TransformOptions):
     type_name = "Functions"
     implementation = "ensemble_runtime.functions.loading:load_functions"
     required_files = (FUNCTIONS_ROLE,)
-    optional_files = (RESULTS_ROLE, ORIGINALS_ROLE)
+    optional_files = (RESULTS_ROLE, ORIGINALS_ROLE, PROJECT_ROLE, *LARGE_FILE_ROLES)
     runs_code = True
     has_expensive_calls = True
     overlaps_batches = True
@@ -44,6 +49,11 @@ class FunctionsOptions(TransformOptions):
     exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
     list_records: bool = Field(False, description="Each record is a bare list, which the only input holds.")
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
+    varying_results: tuple[tuple[str, ...], ...] = Field(
+        (),
+        max_length=64,
+        description="The keys of each part of the result that is never compared, such as a timestamp.",
+    )
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
@@ -73,6 +83,12 @@ class FunctionsOptions(TransformOptions):
         if self.predict:
             return "predict"
         return "postprocess" if self.postprocess else "combine"
+
+    def list_varying_keys(self, output: str) -> list[tuple[str, ...]]:
+        """Return the keys of each varying part within an output. No key at all stands for the whole output."""
+        if not self.named_results:
+            return list(self.varying_results)
+        return [keys[1:] for keys in self.varying_results if keys[:1] == (output,)]
 
     def returns_members(self, parts: ItemSignature) -> bool:
         """See `TransformOptions.returns_members`."""

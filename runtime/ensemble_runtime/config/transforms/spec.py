@@ -23,6 +23,9 @@ from ensemble_runtime.util.registry import PluginError
 from ensemble_runtime.versions.pins import MAX_PINS
 
 MAX_TRANSFORMS = 8
+MAX_FILES = 132
+"""Those of one transform. A project has the most."""
+_MAX_LISTED_ROLES = 6
 BUDGET_BODIES = 4
 """A gateway's memory for the items of all requests, as a multiple of `serving.maxBodyMib`."""
 FILE_FORMAT = "TransformFile"
@@ -70,7 +73,7 @@ class TransformSpec(Schema):
         "The options of this type of transform. `kubectl explain` lists those of the built-in types."
     )
     files: dict[Name, TransformFile] | None = optional(
-        "The files that this type of transform reads, by role.", min_length=1, max_length=16
+        "The files that this type of transform reads, by role.", min_length=1, max_length=MAX_FILES
     )
     allow_pickle: bool | None = optional("Permit files whose loading can run code from the file.")
     allow_code: bool | None = optional(
@@ -169,6 +172,12 @@ def find_functions_options(ensemble: Transformable) -> FunctionsOptions | None:
     """Return the options of the saved functions that receive the request's items, if there are any."""
     options = ensemble.transforms[0].parse_options() if ensemble.transforms else None
     return options if isinstance(options, FunctionsOptions) else None
+
+
+def list_varying_keys(ensemble: Transformable, output: str) -> list[tuple[str, ...]]:
+    """Return the parts of an output that no check compares; see `FunctionsOptions.list_varying_keys`."""
+    options = find_functions_options(ensemble)
+    return [] if options is None else options.list_varying_keys(output)
 
 
 def runs_records(ensemble: Transformable) -> bool:
@@ -293,7 +302,8 @@ def _check_transform(transform: TransformSpec) -> Iterator[FieldError]:
     for role in sorted(set(options.required_files) - roles):
         yield ("files", role), f"missing; type {transform.type} needs this file"
     for role in sorted(roles - set(valid_roles)):
-        yield ("files", role), f"type {transform.type} reads no such file; expected: {', '.join(valid_roles) or 'none'}"
+        expected = ", ".join(valid_roles[:_MAX_LISTED_ROLES]) + (", ..." if valid_roles[_MAX_LISTED_ROLES:] else "")
+        yield ("files", role), f"type {transform.type} reads no such file; expected: {expected or 'none'}"
     if roles & set(options.pickled_files) and not transform.allow_pickle:
         yield ("allowPickle",), "loading a pickle can run its code; if you trust the files, set it to true"
     if options.runs_code and not transform.allow_code:

@@ -1,6 +1,7 @@
 """Runs a function that calls its models itself, on its real objects, for one record at a time.
 
-The function and its models are one pickle. `methods` replaces only the methods that have a member, and passes their
+The function and its models are one pickle, or else a project, in which `recognition` finds the models.
+`methods` replaces only the methods that have a member, and passes their
 calls to the `router`. A member computes a call only if all of these hold, and otherwise the model's own method does:
 
 - The model is as the member was built from it (`state`).

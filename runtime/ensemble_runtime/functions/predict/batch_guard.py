@@ -13,7 +13,7 @@ import numpy as np
 
 from ensemble_runtime.compare.tolerances import FP32
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError
-from ensemble_runtime.verification.comparison import is_same_result
+from ensemble_runtime.verification.comparison import ListVaryingKeys, is_same_result
 
 _SAMPLE_INTERVAL = 50
 """After a sample, this multiple of its time passes, so samples take under 2% of the time."""
@@ -24,7 +24,13 @@ RunBatch = Callable[[Sequence[Tensors]], Sequence[Tensors]]
 class BatchGuard:
     """Decides when to sample a batch. Its budget is elapsed time, because another process may compute."""
 
-    def __init__(self, json_names: Collection[str], read_seconds: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        json_names: Collection[str],
+        read_seconds: Callable[[], float] = time.monotonic,
+        list_varying_keys: ListVaryingKeys = lambda _: (),
+    ) -> None:
+        self._list_varying_keys = list_varying_keys
         self._json_names = json_names
         self._read_seconds = read_seconds
         self._next_sample_seconds = 0.0
@@ -52,6 +58,7 @@ class BatchGuard:
 
     def _find_difference(self, result: Tensors, other: Tensors) -> str | None:
         for name, values in result.items():
-            if not is_same_result(values, other[name], FP32, is_json=name in self._json_names):
+            varying = self._list_varying_keys(name)
+            if not is_same_result(values, other[name], FP32, is_json=name in self._json_names, varying=varying):
                 return name
         return None

@@ -43,10 +43,14 @@ class _RoutingDescriptor:
         self.own = own
         self.handlers: dict[int, Handler] = {}
         """By the `id` of each routed object."""
+        self.find_handler: Callable[[Any], Handler | None] | None = None
+        """See `watch_method`."""
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         own = self.own.__get__(instance, owner)
         handler = self.handlers.get(id(instance))
+        if handler is None and self.find_handler is not None:
+            handler = self.find_handler(instance)
         return own if handler is None else _BoundRoute(own, handler)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -72,21 +76,36 @@ def route_method(model: Any, name: str, handler: Handler) -> Callable[[], object
 def _route_in_class(model: Any, name: str, handler: Handler) -> Callable[[], object] | None:
     owner = type(model)
     defined = vars(owner).get(name)
-    if isinstance(defined, _RoutingDescriptor):
-        defined.handlers[id(model)] = handler
-        return partial(defined.handlers.pop, id(model))
+    descriptor = None if isinstance(model, partial) else _provide_descriptor(owner, name)
+    if descriptor is None:
+        return None
+    descriptor.handlers[id(model)] = handler
+    if descriptor is defined:
+        return partial(descriptor.handlers.pop, id(model))
+    return partial(delattr, owner, name) if defined is None else partial(setattr, owner, name, defined)
 
+
+def watch_method(owner: type, name: str, find_handler: Callable[[Any], Handler | None]) -> None:
+    """Ask for the handler of each object of a class that is not routed, for the life of the process."""
+    descriptor = _provide_descriptor(owner, name)
+    if descriptor is not None:
+        descriptor.find_handler = find_handler
+
+
+def _provide_descriptor(owner: type, name: str) -> _RoutingDescriptor | None:
+    defined = vars(owner).get(name)
+    if isinstance(defined, _RoutingDescriptor):
+        return defined
     own = next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
     is_method = hasattr(own, "__get__") and not inspect.isdatadescriptor(own)
-    if not is_method or isinstance(model, partial):
+    if not is_method:
         return None
     descriptor = _RoutingDescriptor(own)
-    descriptor.handlers[id(model)] = handler
     try:
         setattr(owner, name, descriptor)
     except TypeError:  # the class is compiled
         return None
-    return partial(delattr, owner, name) if defined is None else partial(setattr, owner, name, defined)
+    return descriptor
 
 
 def get_own_attribute(value: Any) -> Any:

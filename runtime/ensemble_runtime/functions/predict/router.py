@@ -61,7 +61,7 @@ class Router:
     def __init__(self, models: Mapping[str, Any], routes: Sequence[Route], states: Mapping[str, ModelState]) -> None:
         """`models` and their `states` are by the user's names. A route without a model is never called."""
         self._models = models
-        self._routes = [route for route in routes if route.call.model in models]
+        self._routes = routes
         self._states = states
         self._member_count = len(routes)
         self._record: RecordCalls | None = None
@@ -71,8 +71,18 @@ class Router:
     def install(self) -> ExitStack:
         """Replace the methods that have a member. Closing the result restores them."""
         undoing = ExitStack()
+        for name, model in self._models.items():
+            undoing.enter_context(self.attach(name, model, self._states[name]))
+        return undoing
+
+    def attach(self, name: str, model: Any, state: ModelState | None = None) -> ExitStack:
+        """Like `install`, for one object that is a model as it is now, or as it was for `state`."""
+        state = state or ModelState(model)
+        undoing = ExitStack()
         for route in self._routes:
-            undo = route_method(self._models[route.call.model], route.call.method, partial(self._call_model, route))
+            if route.call.model != name:
+                continue
+            undo = route_method(model, route.call.method, partial(self._call_model, route, state))
             if undo is not None:
                 undoing.callback(undo)
         return undoing
@@ -87,7 +97,7 @@ class Router:
             with self._lock:  # a thread of the function may still wait for a member
                 self._record = None
 
-    def _call_model(self, route: Route, own: Method, args: Arguments, kwargs: Keywords) -> Any:
+    def _call_model(self, route: Route, state: ModelState, own: Method, args: Arguments, kwargs: Keywords) -> Any:
         record = self._record
         if record is None or record.pid != os.getpid():  # a child process must not use the worker's connection
             return own(*args, **kwargs)
@@ -101,7 +111,6 @@ class Router:
             return own(*args, **kwargs)
 
         started = record.members.read_clock()
-        state = self._states[route.call.model]
         is_unchanged = state.is_unchanged()
         output = self._call_member(record, route, args, kwargs) if is_unchanged else _UNFIT
         if place is Place.MEMBER and output is not _UNFIT:

@@ -12,17 +12,19 @@ import numpy as np
 
 from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
-from ensemble_runtime.devices.placement import Placement
-from ensemble_runtime.functions.archive import MODULES_KEY, read_archive
+from ensemble_runtime.devices.placement import Placement, apply_placement
+from ensemble_runtime.functions.archive import MODULES_KEY, PLACEMENT_KEY, read_archive
 from ensemble_runtime.functions.layout import MODELS_KEY
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.functions.originals import OriginalModels
 from ensemble_runtime.functions.predict.batch_guard import BatchGuard
 from ensemble_runtime.functions.predict.devices import prepare_placement
+from ensemble_runtime.functions.predict.recognition import Recognizer
 from ensemble_runtime.functions.predict.released import ProxyUnpickler
 from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
 from ensemble_runtime.functions.predict.routes import list_routes
 from ensemble_runtime.functions.predict.state import ModelState
+from ensemble_runtime.functions.project.loading import load_project
 from ensemble_runtime.functions.records import Items
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.row_order import check_row_order
@@ -59,11 +61,27 @@ class PredictFunction(SavedRecordFunctions):
         models = {name: model for name, model in self._objects[MODELS_KEY].items() if name in routed}
         self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
         self._router.install()
-        self._guard = BatchGuard({spec.name for spec in context.items.outputs if spec.is_json})
+        self._recognizer = self._load_project()
+        json_names = {spec.name for spec in context.items.outputs if spec.is_json}
+        self._guard = BatchGuard(json_names, list_varying_keys=options.list_varying_keys)
         self._replaced: tuple[Transformable | None, frozenset[str]] = (None, frozenset())
         """The latest result of `find_replaced_members`, with its argument."""
         self._latest_rows: dict[str, Array] = {}
         """For `split`: real rows of each input."""
+
+    def _load_project(self) -> Recognizer | None:
+        assert self.layout.predict is not None
+        identities = self.layout.predict.identities
+        if identities is None:
+            return None
+        methods: dict[str, set[str]] = {}
+        for call in self.layout.predict.calls:
+            methods.setdefault(call.model, set()).add(call.method)
+        with apply_placement(self._objects[PLACEMENT_KEY]):
+            root = load_project(self.context.files)
+        recognizer = Recognizer(identities, methods, str(root), self._router.attach)
+        recognizer.attach_loaded_models()
+        return recognizer
 
     def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
         assert self.layout.predict is not None
@@ -157,6 +175,8 @@ class PredictFunction(SavedRecordFunctions):
         return self._call_routed(RecordCalls(context.members.without_outputs(), replaced), make_argument())
 
     def _call_routed(self, calls: RecordCalls, argument: Any) -> Any:
+        if self._recognizer is not None:
+            self._recognizer.watch_classes()
         try:
             with self._router.activate(calls):
                 return self._call(_NAME, self._last_function, argument, is_reading_item=True)

@@ -16,7 +16,7 @@ import random
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -24,7 +24,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs, list_varying_keys
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
@@ -35,11 +35,14 @@ from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline, TransformStag
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.live_agreement import MirrorResult
 from ensemble_runtime.evaluation.result_agreement import read_result
+from ensemble_runtime.evaluation.varying_results import clear_output
 from ensemble_runtime.gateway.analysis import MAX_BYTES, MAX_ROWS, Mirror, compute_pause, time_versions, wait_for_lease
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.analysis_table import MAX_MIRRORED_REQUESTS, AnalysisTable
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.versions import Versions
+from ensemble_runtime.tables.json_values import clear_json_parts
+from ensemble_runtime.transforms.base import Array
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
 
@@ -158,6 +161,8 @@ class ItemMirror(Mirror):
         self._keeps_outputs = keeps_outputs(arena.config)
         functions = find_functions_options(arena.config)
         self._has_last_function = functions is not None and functions.outputs is not None
+        self._varying_results = () if functions is None else functions.varying_results
+        self._list_varying_keys = cache(partial(list_varying_keys, arena.config))
         self._batch_items = min(self._max_rows, stage.max_items) if is_batched(arena.config.transforms or ()) else 1
         self._items: list[Item] = []
         self._held_bytes = 0
@@ -257,13 +262,23 @@ class ItemMirror(Mirror):
             return outcome
         return await asyncio.to_thread(self._read_result, lease, first_rows)
 
+    def _read_outputs(self, lease: ItemLease, indices: Sequence[int]) -> list[Array]:
+        """Return the outputs to judge. A timestamp in whole seconds would look stable when a request is repeated."""
+        specs = [self._stage.signature.outputs[index] for index in indices]
+        varying = [self._list_varying_keys(spec.name) for spec in specs]
+        if lease.has_whole_results:
+            parts = [(_OTHER_KEYS, *keys) for keys in self._varying_results]
+            for spec, own in zip(specs, varying, strict=True):
+                parts += [(spec.name, *keys) for keys in own]
+            return [np.fromiter((clear_json_parts(result, parts) for result in _list_results(lease, specs)), object)]
+        outputs = []
+        for index, spec, own in zip(indices, specs, varying, strict=True):
+            outputs.append(clear_output(np.asarray(lease.output(index)), own, is_json=spec.is_json))
+        return outputs
+
     def _read_result(self, lease: ItemLease, first_rows: _FirstRows) -> MirrorResult:
         indices = [index for index, spec in enumerate(self._stage.signature.outputs) if not spec.on_request]
-        if lease.has_whole_results:
-            specs = [self._stage.signature.outputs[index] for index in indices]
-            served = [np.fromiter(_list_results(lease, specs), object)]
-        else:
-            served = [np.asarray(lease.output(index)) for index in indices]
+        served = self._read_outputs(lease, indices)
         if not self._keeps_outputs:
             return MirrorResult(served, first_rows.outputs, first_rows.seconds, is_postprocessed=True)
         members = {}

@@ -182,6 +182,7 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
                 "demoted_engines": list(cell.demoted_engines),
                 **({"verification": cell.verification} if cell.verification else {}),
                 **({"decisions": dict(cell.decisions)} if cell.decisions else {}),
+                **({"speedup": cell.speedup} if cell.speedup is not None else {}),
                 "compute_infer": _duration(cell.batches, round(cell.busy_seconds * 1e9)),
             }
             for cell in health.cells

@@ -72,7 +72,10 @@ class LocalMembers(GuardedMembers):
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""
-        self._selections[sample.member, sample.size].record(sample.own_seconds, sample.member_seconds)
+        selection = self._selections[sample.member, sample.size]
+        selection.record(sample.own_seconds, sample.member_seconds)
+        if sample.member_seconds is not None:
+            self._session.publish_call_times(self._members[sample.member].index, *selection.get_seconds())
         return super().record_sample(sample)
 
     def take_unknown_categories(self, position: int) -> list[tuple[str, str]]:

@@ -33,12 +33,15 @@ class PlaceSelection:
         self._calls_until_sample -= 1
         return Place.BOTH if self._calls_until_sample < 0 else self._faster
 
+    def get_seconds(self) -> tuple[float, float]:
+        """Return the times that count, of the own method and of the member. There must have been a sample."""
+        return min(self._own_seconds), min(self._member_seconds)
+
     def record(self, own_seconds: float, member_seconds: float | None) -> None:
         """Record a call that has run in both places. Without `member_seconds`, it did not fit the member."""
         self._own_seconds.append(max(own_seconds, _SHORTEST_SECONDS))
         self._member_seconds.append(math.inf if member_seconds is None else max(member_seconds, _SHORTEST_SECONDS))
-        own = min(self._own_seconds)
-        member = min(self._member_seconds)
+        own, member = self.get_seconds()
         is_member_faster = member < _MAX_TIME_RATIO * own
         self._faster = Place.MEMBER if is_member_faster else Place.OWN_METHOD
 

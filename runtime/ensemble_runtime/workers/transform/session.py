@@ -156,6 +156,12 @@ class WorkerSession:
         """Count a call for which the model's own method was chosen."""
         self._table.own_calls[self.worker] += 1
 
+    def publish_call_times(self, member: int, own_seconds: float, member_seconds: float) -> None:
+        """Publish the times of a call that has run both on the model's own method and on its member."""
+        times = self._table.call_nanoseconds[self._table.find_set(self.worker)]
+        times[2 * member] = round(1e9 * own_seconds)
+        times[2 * member + 1] = round(1e9 * member_seconds)
+
     def count_batch(self, member: int, rows: int, started: int, *, has_failed: bool) -> None:
         """Count a batch that a member has computed in this process, since a `perf_counter_ns`."""
         amounts = (1, rows, time.perf_counter_ns() - started, has_failed)

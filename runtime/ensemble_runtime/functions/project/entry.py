@@ -1,0 +1,109 @@
+"""Imports the function of a project, as `python -c "import infer"` would in its folder. Pickles name `call_project`."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import inspect
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import cache, partial
+from operator import attrgetter
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from ensemble_runtime.functions.project.index import Entry
+
+_OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
+
+Guard = Callable[[], AbstractContextManager[None]]
+
+
+class EntryError(Exception):
+    """The project has no such function. The message has a remedy."""
+
+
+@dataclass
+class _Project:
+    function: Callable[[Any], Any]
+    guard: Guard
+
+
+_current: _Project | None = None
+
+
+def import_entry(entry: Entry, root: str = "", guard: Guard = nullcontext) -> None:
+    """Make a project that of this process. Its paths are below `root`, and its code runs within `guard`.
+
+    Raises:
+        EntryError: The module lacks the function. The import itself may raise anything.
+    """
+    global _current  # a process has one working directory, and one `sys.path`
+    os.chdir(root + entry.working_folder)
+    folders = [root + path for path in entry.import_paths]
+    sys.path[:0] = folders
+    _unload_hidden_modules(folders)
+    importlib.invalidate_caches()
+    sys.argv = [f"{entry.module.rpartition('.')[2]}.py"]  # the code may parse its arguments
+    vars(sys.modules["__main__"])["__getattr__"] = partial(_find_in_script, entry.module)
+    with guard():
+        function = _find_function(importlib.import_module(entry.module), entry)
+    _current = _Project(function, guard)
+
+
+def call_project(argument: Any) -> Any:
+    """Call the function of this process's project."""
+    assert _current is not None
+    with _current.guard():
+        result = _current.function(argument)
+        if inspect.isawaitable(result):
+            return _get_event_loop(os.getpid()).run_until_complete(result)
+        return result
+
+
+@cache
+def _get_event_loop(pid: int) -> asyncio.AbstractEventLoop:
+    """Locks and queues belong to one loop, so all records of a process share it."""
+    return asyncio.new_event_loop()
+
+
+def _find_function(module: ModuleType, entry: Entry) -> Callable[[Any], Any]:
+    try:
+        function: Callable[[Any], Any] = attrgetter(entry.attribute)(module)
+    except AttributeError:
+        own = [value for value in vars(module).values() if inspect.isfunction(value)]
+        names = ", ".join(value.__name__ for value in own if value.__module__ == module.__name__)
+        raise EntryError(f"{entry.module} has no `{entry.attribute}`; its functions: {names or 'none'}") from None
+    if inspect.isclass(function) or not callable(function):
+        kind = "class" if inspect.isclass(function) else type(function).__name__
+        raise EntryError(f"{entry} is a {kind}; name a function of one record, or a method such as infer:model.predict")
+    return function
+
+
+def _find_in_script(module: str, name: str) -> Any:
+    """A pickle from a training script looks for its classes in `__main__`, where `python infer.py` has them."""
+    if name.startswith("__") or module not in sys.modules:
+        raise AttributeError(name)
+    return getattr(sys.modules[module], name)
+
+
+def _unload_hidden_modules(folders: list[str]) -> None:
+    """Let a project's own `secrets.py` or `utils/` win over a module that this process has imported for itself."""
+    hidden = set()
+    for name, path in _list_sources(folders):
+        spec = getattr(sys.modules.get(name), "__spec__", None)
+        if spec is not None and spec.has_location and spec.origin != str(path) and name not in _OWN_PACKAGES:
+            hidden.add(name)
+    for name in list(sys.modules):
+        if name.partition(".")[0] in hidden and name != "__main__":
+            del sys.modules[name]
+
+
+def _list_sources(folders: list[str]) -> Iterator[tuple[str, Path]]:
+    for folder in map(Path, folders):
+        yield from ((path.stem, path) for path in folder.glob("*.py"))
+        yield from ((path.parent.name, path) for path in folder.glob("*/__init__.py"))

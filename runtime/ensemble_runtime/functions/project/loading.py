@@ -1,0 +1,92 @@
+"""Restores a stored project in a private copy, and imports it. That runs its code, which `allowCode` has permitted."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import site
+import sys
+import zipfile
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+
+from ensemble_runtime.config.transforms.functions import PROJECT_ROLE, REPLICA_VARIABLE
+from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
+from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.functions.project.entry import import_entry
+from ensemble_runtime.functions.project.file_guard import FileGuard
+from ensemble_runtime.functions.project.index import FORMAT_VERSION, INDEX_ENTRY, ProjectIndex, relocate_paths
+from ensemble_runtime.functions.project.listing_order import ListingOrder
+from ensemble_runtime.functions.project.private_copy import locate, write_copy
+from ensemble_runtime.functions.project.scratch import share_folder
+
+_roots: dict[str, Path] = {}
+"""The private copy of this process's project, by the digest of its index."""
+
+
+def load_project(files: Mapping[str, Path]) -> Path:
+    """Import the project among a transform's files, unless this process has, and return the root of its copy.
+
+    Raises:
+        EnsembleError: The copy cannot be written. The import itself may raise anything.
+    """
+    if PROJECT_ROLE not in files:
+        raise ModelInvalidError(f"the function needs its project; restore the file `{PROJECT_ROLE}`")
+    with zipfile.ZipFile(files[PROJECT_ROLE]) as archive:
+        text = archive.read(INDEX_ENTRY)
+        digest = hashlib.sha256(text).hexdigest()
+        if digest in _roots:
+            return _roots[digest]
+        if _roots:
+            raise ModelInvalidError("this process has imported another project; run one version at a time")
+        index = _parse_index(text)
+        root = _provide_copy(digest, index, archive, files)
+
+    _set_environment(index, root)
+    ListingOrder({str(locate(root, folder)): names for folder, names in index.listings.items()}).install()
+    try:
+        import_entry(index.entry, str(root), FileGuard(index, root).enforce)
+    except SystemExit as error:
+        raise ModelInvalidError(f"importing {index.entry} has exited with {error.code!r}") from error
+    limit_estimator_threads([list(vars(module).values()) for module in list_project_modules(root)], 1)
+    _roots[digest] = root
+    return root
+
+
+def list_project_modules(root: Path) -> list[ModuleType]:
+    """Return the loaded modules whose files are in a private copy."""
+    modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
+    return [module for module in modules if str(vars(module).get("__file__")).startswith(f"{root}/")]
+
+
+def _parse_index(text: bytes) -> ProjectIndex:
+    version = json.loads(text).get("version", FORMAT_VERSION)
+    if version > FORMAT_VERSION:
+        raise ModelInvalidError(f"got a project of format {version}, expected at most {FORMAT_VERSION}; upgrade")
+    return ProjectIndex.model_validate_json(text)
+
+
+def _provide_copy(digest: str, index: ProjectIndex, archive: zipfile.ZipFile, files: Mapping[str, Path]) -> Path:
+    replica = os.environ.get(REPLICA_VARIABLE) or secrets.token_hex(8)
+    try:
+        return share_folder(f"{replica}-{digest[:12]}", partial(write_copy, index, archive, files))
+    except OSError as error:
+        remedy = "set TMPDIR to a writable folder with space for its files"
+        raise ModelUnavailableError(f"the project cannot be copied: {error}; {remedy}") from error
+
+
+def _set_environment(index: ProjectIndex, root: Path) -> None:
+    os.environ.setdefault("PYTHONUSERBASE", site.getuserbase())  # a child process must find the same packages
+    os.environ.setdefault("TORCH_COMPILE_DISABLE", "1")  # an image has no compiler
+    for name, path in index.locations.items():
+        if path is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = str(locate(root, path))
+    for name, default in index.variables.items():
+        value = os.environb.get(name.encode(), default.encode())
+        os.environb[name.encode()] = relocate_paths(value, index.relocated, str(root))
