@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ensemblectl.inference import Ensemble, Explanations
-    from ensemblectl.saving.run import SaveReport, save
+    from ensemblectl.saving.api import SaveReport, save
 else:
-    _MODULES = {"Ensemble": "inference", "Explanations": "inference", "SaveReport": "saving.run", "save": "saving.run"}
+    _MODULES = {"Ensemble": "inference", "Explanations": "inference", "SaveReport": "saving.api", "save": "saving.api"}
 
     def __getattr__(name: str) -> object:
         # Every command imports this package, and most do not need the API.

@@ -182,6 +182,57 @@ def _check_image_options(image: str | None, normalize: Normalization | None, tex
 
 
 @app.command(rich_help_panel=_CREATE)
+def save(
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder to write. It names the ensemble.")],
+    predict: Annotated[
+        str,
+        typer.Option(
+            metavar="MODULE:FUNCTION", help="Your function of one record, as infer:predict or src/infer.py:predict."
+        ),
+    ],
+    data: Annotated[
+        Path,
+        typer.Option(
+            metavar="PATH",
+            help="Records as clients will send them: JSON Lines, JSON, CSV, Parquet or a folder of files.",
+        ),
+    ],
+    project: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="The project's folder. Default: the working directory.")
+    ] = None,
+    include: Annotated[
+        list[str] | None, typer.Option(metavar="PATTERN", help="Store files that would be left out. Repeatable.")
+    ] = None,
+    exclude: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help="Leave files out. Repeatable.")] = None,
+    member: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PATTERN", help="Accelerate only these of the models that it finds. Repeatable."),
+    ] = None,
+    batched: Annotated[
+        bool, typer.Option("--batched", help="The function takes several records, and returns a result for each.")
+    ] = False,
+    no_verify: Annotated[bool, typer.Option("--no-verify", help="Do not serve the folder to verify it.")] = False,
+) -> None:
+    """Save a project from its source: its code, its files, and the models that it calls.
+
+    It imports and runs your code, and compares a server's results with those of your function.
+    """
+    from ensemblectl.saving.api import save as save_project
+
+    save_project(
+        folder,
+        member,
+        data=data,
+        predict=predict,
+        batched=batched,
+        verify=not no_verify,
+        project=project,
+        include=include or (),
+        exclude=exclude or (),
+    )
+
+
+@app.command(rich_help_panel=_CREATE)
 def init(
     files: Annotated[
         list[str],

@@ -268,6 +268,12 @@ def list_tuning_members(server: ServedModel) -> list[str]:
         return []  # nothing is postponed, or it is another kind of server
 
 
+def read_speedups(server: ServedModel) -> dict[str, float]:
+    """Return for each member that runs in place how many times as fast as its model's own method it has been."""
+    (statistics,) = get_json(server.base, f"/v2/models/{quote(server.model)}/stats")["model_stats"]
+    return {cell["name"].partition("@")[0]: cell["speedup"] for cell in statistics["cells"] if "speedup" in cell}
+
+
 def _parse_output(text: str | None) -> TensorSpec | None:
     for spec_class in (TensorSpec, ItemSpec):
         with suppress(ValueError):

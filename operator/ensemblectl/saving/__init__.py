@@ -3,7 +3,8 @@
 Unlike the commands, this package runs in the process that has the models, and imports their libraries there. It
 never modifies the user's objects.
 
-`run` leads through four steps, and only then replaces the folder's content:
+`api` has the function. `project` imports a project's source in processes of its own. `run` leads through four steps,
+and only then replaces the folder's content:
 
 1. `reading` reads the arguments.
 2. `observing` runs the user's code on the sample, with `running`, and derives its `tensors`.

@@ -1,5 +1,7 @@
 """The error of `save`."""
 
+from collections.abc import Mapping
+
 from ensemble_runtime.errors import EnsembleError
 
 
@@ -31,3 +33,16 @@ class DependenceError(SaveError):
 
 class TransformNeededError(Exception):
     """The members cannot read a request's inputs themselves. The message gives the reason; see `direct`."""
+
+
+class ReproductionError(SaveError):
+    """A stored project fails, or gives other results than the original, even without members."""
+
+
+class UnconvertedError(Exception):
+    """Some models of a project have no format with engines."""
+
+    def __init__(self, causes: Mapping[str, str]) -> None:
+        super().__init__(", ".join(causes))
+        self.causes = causes
+        """By the name of each model."""

@@ -42,6 +42,10 @@ class SaveReport:
     """A description for each member that computes in 16 bits."""
     padding: Mapping[str, str] = field(default_factory=dict)
     """For each member that gets tokens and a mask: whether texts of different lengths share its batches."""
+    speedups: Mapping[str, float] = field(default_factory=dict)
+    """For each member that the check has timed in place: the time of the model's own method over its own."""
+    project: Sequence[str] = ()
+    """For a project: one line for what is stored, and one for each reason to leave files out."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -54,6 +58,7 @@ class SaveReport:
         if self.flipped:
             outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
         lines = [f"saved {self.manifest} (members: {formats})", outcome]
+        lines += self.project
         if self.devices:
             lines.append(f"verified on: {', '.join(self.devices)}")
         if self.placement:
@@ -62,6 +67,9 @@ class SaveReport:
         lines += _group_lines(self.precisions)
         lines += _group_lines(self.padding)
         lines += _group_lines(self.acceleration)
+        if self.speedups:
+            factors = ", ".join(f"{name} {speedup:.1f}" for name, speedup in self.speedups.items())
+            lines.append(f"speedup over the own method on this machine, where the faster one serves: {factors}")
         if self.restart_cause:
             lines.append(f"this version needs a restart or new pods: {self.restart_cause}")
         elif self.restart_cause is not None:

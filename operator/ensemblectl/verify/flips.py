@@ -41,7 +41,7 @@ def judge_flips(paired: PairedValues, tolerance: Tolerance, checked: Collection[
     flips = paired.compare(tolerance)
     flipped = set(flips.mismatched_rows)
     large = []
-    others = PairedValues(paired.name, is_json=paired.is_json)
+    others = PairedValues(paired.name, is_json=paired.is_json, varying=paired.varying)
     is_small = _is_small_json_flip if paired.is_json else _is_small_flip
     for record, expected, actual in zip(paired.records, paired.expected, paired.actual, strict=True):
         if record not in flipped:

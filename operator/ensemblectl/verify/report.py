@@ -60,6 +60,8 @@ class VerificationReport:
     """The outputs that follow from others, such as labels."""
     devices: Sequence[str] = ()
     """The devices that have computed `saved`."""
+    speedups: Mapping[str, float] = field(default_factory=dict)
+    """See `read_speedups`."""
 
     @property
     def is_mismatch(self) -> bool:
@@ -127,6 +129,8 @@ class VerificationReport:
 
     def _dump_saved(self) -> dict[str, Any]:
         document: dict[str, Any] = {"devices": list(self.devices)} if self.devices else {}
+        if self.speedups:
+            document["speedups"] = dict(self.speedups)
         if self.saved or self.steps:
             document["saved"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.saved]
         if self.steps:

@@ -6,9 +6,10 @@ fault, the clock has moved on, or rounding has flipped the result.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -19,13 +20,14 @@ from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
-from ensemble_runtime.config.transforms.spec import find_results_key
+from ensemble_runtime.config.transforms.spec import find_results_key, list_varying_keys
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.functions.results import compute_fingerprint, read_results
 from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, decode_texts, pair_results
 from ensemble_runtime.verification.digests import hash_ensemble
 from ensemblectl.client.files import to_object_array
 from ensemblectl.client.inference import predict
+from ensemblectl.client.server import read_speedups
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError
 from ensemblectl.local.models import fetch_samples_file, fetch_transform_file
 from ensemblectl.local.private_server import OfflineServer
@@ -58,6 +60,7 @@ class ServedResults:
     pairs: Sequence[PairedValues]
     tolerance: Tolerance
     devices: Sequence[str] = ()
+    speedups: Mapping[str, float] = field(default_factory=dict)
 
     def compare(self) -> list[Comparison]:
         """Compare each result, without knowing why it differs."""
@@ -144,13 +147,14 @@ def request_saved(server: OfflineServer, saved: SavedResults, tolerance: float |
             bar.update(task, advance=1)
     allowed = find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance)
     devices = {f"GPU {device.type}" if device.kind is DeviceKind.GPU else "CPU" for device in server.plan.devices}
-    return ServedResults(saved, pair_results(requests, responses, server.model.json_outputs), allowed, sorted(devices))
+    pairs = pair_results(requests, responses, server.model.json_outputs, partial(list_varying_keys, server.spec))
+    return ServedResults(saved, pairs, allowed, sorted(devices), read_speedups(server.model))
 
 
 def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served: ServedResults) -> VerificationReport:
     """Return a report with the outcome of the stored requests. It may start a server, so close the first one."""
     saved = served.saved
-    report = replace(report, devices=served.devices)
+    report = replace(report, devices=served.devices, speedups=served.speedups)
     comparisons = served.compare()
     has_differences = any(comparison.mismatched_rows for comparison in comparisons)
     if not has_differences or saved.file is None:

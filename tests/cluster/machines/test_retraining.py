@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
 from sklearn.linear_model import LinearRegression
 
 import ensemblectl
 from ensemble_operator.manifests import labels
 from support.main_job import Workspace
+from support.projects import write_scaled_project
 from support.retrained import Trainings, read_week, train_week
 from support.stores import RunningStore
 from support.testbed import images
@@ -143,4 +146,35 @@ def test_function_runs_in_its_workers_and_is_retrained_in_the_same_pod(
 
         with ensemble.send_load(records, [first, second]):
             ensemble.deploy(second, records)
+        assert list_containers(ensemble) == containers
+
+
+@pytest.mark.usefixtures("custom_code")
+def test_project_goes_from_its_source_to_a_pod_and_is_retrained_there(
+    cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
+) -> None:
+    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path / "rent")
+    records = [{"x": row / 7} for row in range(RECORDS)]
+    with Pushed(cluster, room, "rent", workspace) as ensemble:
+
+        def push(slope: float) -> Release:
+            project = write_scaled_project(tmp_path / "project", slope)
+            prices = [result["price"] for result in project.predict(records)]
+            project.save(workspace.folder)
+            # The second `save` keeps this edit.
+            file = workspace.folder / "ensemble.yaml"
+            document = yaml.safe_load(file.read_text())
+            document["spec"] |= {"devices": {"kinds": ["CPU"], "max": 1}, "rollout": {"analysis": {"minRows": 50}}}
+            file.write_text(yaml.safe_dump(document))
+            manifest = ensemble.push(bucket, "--image", images.RUNTIME)
+            return Release(manifest, lambda results: np.allclose([result["price"] for result in results], prices))
+
+        first, second = map(push, (2.0, 2.02))
+        shutil.rmtree(tmp_path / "project")
+        ensemble.deploy(first, records)
+        containers = list_containers(ensemble)
+        with ensemble.send_load(records, [first, second], per_second=0.5):
+            ensemble.deploy(second, records)
+        rollout = ensemble.space.status("rent")["rollout"]
+        assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
         assert list_containers(ensemble) == containers

@@ -13,7 +13,7 @@ from sklearn.preprocessing import FunctionTransformer
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.saving import run
+from ensemblectl.saving.observing import arguments
 from ensemblectl.saving.observing.reference import whole_data
 from ensemblectl.saving.reading.sample import read_sample
 
@@ -26,7 +26,7 @@ HISTORY = pd.DataFrame({"visits": np.arange(ROWS) % 7 + 1.0}, index=np.arange(RO
 
 @pytest.fixture(autouse=True)
 def small_sample(monkeypatch):
-    monkeypatch.setattr(run, "_MAX_RECORDS", SAMPLED)
+    monkeypatch.setattr(arguments, "_MAX_RECORDS", SAMPLED)
 
 
 @pytest.fixture

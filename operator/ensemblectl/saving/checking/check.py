@@ -7,13 +7,14 @@ import math
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.commands.replay import StepMismatch
 from ensemble_runtime.compare.comparison import Comparison
+from ensemblectl.saving.checking.isolation import prepare_python
 from ensemblectl.saving.errors import SaveError
 
 _MESSAGE_LINES = 12
@@ -54,6 +55,8 @@ class ServerCheck:
     dated_steps: Sequence[StepMismatch] = ()
     """The steps that read the clock, and differ."""
     devices: Sequence[str] = ()
+    speedups: Mapping[str, float] = field(default_factory=dict)
+    """By member; see `SaveReport.speedups`."""
 
 
 def describe_faulty_steps(steps: Sequence[StepMismatch]) -> VerificationError:
@@ -74,10 +77,12 @@ def verify_in_new_process(manifest: Path) -> ServerCheck:
     """
     if sys.platform != "linux":
         raise SaveError("the server needs Linux; pass verify=False, and run `ensemblectl verify` in a container")
-    # Without -P, the working directory would be importable.
-    command = [sys.executable, "-P", "-m", "ensemblectl", "verify", str(manifest.absolute()), "--output", "json"]
+    arguments = ["-m", "ensemblectl", "verify", str(manifest.absolute()), "--output", "json"]
+    command, environment = prepare_python(arguments, manifest.parent)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as elsewhere:
-        done = subprocess.run(command, cwd=elsewhere, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        done = subprocess.run(
+            command, cwd=elsewhere, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True
+        )
     try:
         report = json.loads(done.stdout)
         comparisons = list(map(_read_comparison, report["saved"]))
@@ -94,7 +99,8 @@ def verify_in_new_process(manifest: Path) -> ServerCheck:
         if comparison.is_mismatch:
             raise TooManyFlipsError(comparison)
     largest = max((comparison.largest_difference for comparison in comparisons), default=None)
-    return ServerCheck(largest, list(map(_read_comparison, report.get("flips", ()))), steps, report.get("devices", ()))
+    flips = list(map(_read_comparison, report.get("flips", ())))
+    return ServerCheck(largest, flips, steps, report.get("devices", ()), report.get("speedups", {}))
 
 
 def _read_comparison(document: dict[str, Any]) -> Comparison:

@@ -11,7 +11,7 @@ import inspect
 import io
 import marshal
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -25,6 +25,7 @@ from ensemble_runtime.functions.archive import MODULES_KEY, Header, add_cache
 from ensemble_runtime.functions.layout import MODELS_KEY, Form, Value
 from ensemble_runtime.functions.predict.methods import ROUTED_METHODS, bind_method
 from ensemble_runtime.functions.settings import read_settings
+from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
 from ensemble_runtime.versions.pins import CLOUDPICKLE
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
@@ -33,6 +34,7 @@ from ensemblectl.saving.packing.capture.reducers import (
     reduce_by_reference,
     reduce_compiled_model,
     reduce_keras_model,
+    reduce_open_file,
     reduce_threading_object,
     reduce_torch_wrapper,
     reduce_transformer,
@@ -62,6 +64,7 @@ _LIBRARY_REDUCERS = (
     reduce_by_reference,
     reduce_compiled_model,
     reduce_keras_model,
+    reduce_open_file,
     reduce_threading_object,
     reduce_torch_wrapper,
     reduce_transformer,
@@ -228,6 +231,7 @@ def pickle_objects(
     values: Sequence[Value],
     *,
     members: Sequence[Model] = (),
+    modules: Collection[str] = (),
     needs_pandas: bool = False,
     keeps_models: bool = False,
 ) -> Pickled:
@@ -237,6 +241,7 @@ def pickle_objects(
         subject: What they are, for messages.
         values: What they receive and return, whose types may need packages too.
         members: The models, whose weights stay out unless they are kept.
+        modules: The installed modules of a project that they call.
         needs_pandas: Whether they receive a DataFrame.
         keeps_models: Whether they call the `members`, as `predict` does.
 
@@ -255,17 +260,30 @@ def pickle_objects(
         try:
             _explore(content, findings, names_by_id)
         except Exception as error:  # an object's own methods may raise anything
-            sizes = _measure_captured(objects, findings, {} if keeps_models else names_by_id)
-            culprits = [name for name, size in sizes if size is None]
-            cause = f"`{culprits[-1]}`" if culprits else "an object that is referred to"
+            cause = _describe_failure(objects, findings, names_by_id)
             remedy = "create it within the function, or capture only the values that are needed"
             raise SaveError(f"{subject}: {cause} cannot be pickled ({summarize_error(error)}); {remedy}") from error
         if len(findings.functions) == known:
             break
+    findings.packages.update(modules)
     pickled = _dump(content, findings, names_by_id, has_code=True)
+    if modules:
+        return replace(pickled, header=_leave_imports_to_project(pickled.header))
     if not members or len(pickled.content) < LARGE_BYTES:
         return pickled
     return replace(pickled, large_objects=_select_large(_measure_captured(objects, findings, names_by_id)))
+
+
+def _leave_imports_to_project(header: Header) -> Header:
+    """A project may set variables that a library reads at its import, or hide a library with a module of its own."""
+    preloaded = tuple(name for name in header.modules if name in FORK_SAFE_PACKAGES)
+    return header.model_copy(update={"modules": preloaded, "keras_backend": None})
+
+
+def _describe_failure(objects: Mapping[str, Any], findings: _Findings, members: Mapping[int, str]) -> str:
+    sizes = _measure_captured(objects, findings, {} if findings.keeps_models else members)
+    culprits = [name for name, size in sizes if size is None]
+    return f"`{culprits[-1]}`" if culprits else "an object that is referred to"
 
 
 def _select_large(sizes: Iterable[tuple[str, int | None]]) -> dict[str, int]:

@@ -14,10 +14,14 @@ from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
+import ensemble_operator
+import ensemble_runtime
+import ensemblectl
 from ensemble_runtime.versions.pins import PYTHON, Pins, make_pins
 from ensemblectl.saving.packing.distributions.installed import limit_pins, read_installation
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
+_OWN_FOLDERS = [next(iter(package.__path__)) for package in (ensemble_operator, ensemble_runtime, ensemblectl)]
 _PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
 _STDLIB = sysconfig.get_path("stdlib")
 
@@ -30,6 +34,19 @@ def is_user_module(module: object) -> bool:
     name = str(attributes.get("__name__"))
     location = attributes.get("__file__") or next(iter(attributes.get("__path__") or ()), None)
     return name == "__main__" or _is_user_location(name, location)
+
+
+@cache
+def is_user_source(filename: str) -> bool:
+    """Return whether some code is from the user's own file, or from a notebook's cell."""
+    if filename.startswith("<"):
+        return filename.startswith("<ipython")
+    return _is_user_location("", filename) and not is_own_file(Path(filename))
+
+
+def is_own_file(path: Path) -> bool:
+    """Return whether a file is part of this product, which may be installed from its source."""
+    return any(map(path.is_relative_to, _OWN_FOLDERS))
 
 
 def _is_user_location(name: str, location: object) -> bool:

@@ -20,6 +20,8 @@ from ensemblectl.saving.errors import SaveError
 
 if TYPE_CHECKING:
     from ensemblectl.saving.reading.cpu_calls import CpuMode
+    from ensemblectl.saving.reading.project import ImportedProject
+    from ensemblectl.saving.reading.records.plain_results import VaryingKeys
 
 _KERAS_LIBRARIES = ("tf_keras", "keras")
 _BOOSTING_LIBRARIES = {"catboost", "lightgbm", "xgboost"}
@@ -141,6 +143,10 @@ class Definition:
     """See `Record.omitted`."""
     predict: PredictLayout | None = None
     """Set if `combine` calls the models itself. Each of the `functions` then only names the arguments of some."""
+    project: ImportedProject | None = None
+    """Set if `combine` calls the function of a project."""
+    varying: VaryingKeys = ()
+    """The parts of the result of `predict` that are not compared."""
 
     @property
     def takes_frames(self) -> bool:

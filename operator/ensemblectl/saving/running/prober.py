@@ -117,6 +117,8 @@ def _interrupt_with_signal(seconds: float) -> Iterator[None]:
     started = time.monotonic()
     outer_seconds, outer_interval = signal.setitimer(signal.ITIMER_REAL, 0)
     outer_handler = signal.signal(signal.SIGALRM, interrupt)
+    if outer_seconds and getattr(outer_handler, "__code__", None) is interrupt.__code__:
+        seconds = min(seconds, outer_seconds)  # the block is part of one with a limit of its own
     try:
         try:
             signal.setitimer(signal.ITIMER_REAL, seconds, _REPEAT_SECONDS)

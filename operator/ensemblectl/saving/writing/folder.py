@@ -15,11 +15,16 @@ from ensemblectl.saving.packing.distributions.wheels import is_saved_wheel
 MEMBERS = "members"
 FUNCTIONS = "functions.zip"
 ORIGINALS = "originals.zip"
+PROJECT = "project"
+PROJECT_ARCHIVE = "stored.zip"
+"""It is in `PROJECT`, beside the large files."""
 SAMPLES = "ensemble.samples.npz"
 BACKGROUND = "background.npz"
 MANIFEST = "ensemble.yaml"
 GENERATED = ".generated.json"
 """The manifest without the user's settings, from which the next `save` recognizes them."""
+
+DRAFT_PREFIX = ".save-"
 
 _OLD_RESULTS = "results.npz"
 """Release 0.6.0 wrote it in place of the samples."""
@@ -40,7 +45,7 @@ def draft_folder(folder: Path) -> Iterator[Path]:
     created = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        temporary = tempfile.TemporaryDirectory(prefix=".save-", dir=folder)  # on its file system, for `rename`
+        temporary = tempfile.TemporaryDirectory(prefix=DRAFT_PREFIX, dir=folder)  # on its file system, for `rename`
     except OSError as error:
         raise SaveError(f"{folder}: {error.strerror}; choose another folder") from error
     try:
@@ -76,7 +81,11 @@ def _replace_entries(draft: Path, folder: Path, earlier: Path) -> None:
     """
     moves = _list_wheel_moves(draft / PACKAGES, folder / PACKAGES, earlier)
     has_old_results = f"./{_OLD_RESULTS}".encode() in _read_manifest(folder)
-    names = (*_ENTRIES, _OLD_RESULTS) if has_old_results else _ENTRIES
+    names = [*_ENTRIES, _OLD_RESULTS] if has_old_results else list(_ENTRIES)
+    if (folder / PROJECT / PROJECT_ARCHIVE).exists() or not (folder / PROJECT).exists():
+        names.append(PROJECT)
+    elif (draft / PROJECT).exists():
+        raise SaveError(f"{folder / PROJECT} exists, and is not from `save`; choose another folder")
     for name in names:
         if (folder / name).exists():
             moves.append((folder / name, earlier / name))

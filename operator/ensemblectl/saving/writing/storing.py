@@ -15,6 +15,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.archive import write_archive
 from ensemble_runtime.functions.keras_models import PicklableKerasModel
 from ensemble_runtime.functions.layout import CLASSES_KEY
+from ensemble_runtime.functions.predict.whole import stand_for_workers
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
@@ -57,6 +58,7 @@ def store_member(
 
     Raises:
         SaveError: It cannot even be pickled.
+        UnsuitableError: It is a model of a project, and could only be a Python member.
     """
     task = _make_task(signature, outputs, index, folder, plain.prober)
     task = replace(task, value_read=plain.value_reads.get(task.model.name))
@@ -74,9 +76,13 @@ def store_member(
                 _remove(set(folder.iterdir()) - existing)
     except UnsuitableError as error:
         causes.append(str(error))
-    stored = _add_precision(_write_python_member(task), task.model)
-    manner = "eagerly in torch, on CPUs or GPUs" if _is_torch_code(task.model) else "as plain Python on a CPU"
     cause = "; ".join(list(dict.fromkeys(causes))[:_MAX_CAUSES]) or "it is a Python callable"
+    if plain.definition.project is not None and task.model.original is not stand_for_workers:
+        raise UnsuitableError(cause)
+    stored = _add_precision(_write_python_member(task), task.model)
+    if task.model.original is stand_for_workers:
+        return stored
+    manner = "eagerly in torch, on CPUs or GPUs" if _is_torch_code(task.model) else "as plain Python on a CPU"
     return replace(stored, warnings=[f"runs {manner}, and is not accelerated: {cause}", *stored.warnings])
 
 

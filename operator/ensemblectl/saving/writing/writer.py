@@ -22,9 +22,11 @@ from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.tensors.matrices import has_sparse_rows
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writers.stored import StoredMember
+from ensemblectl.saving.writing.conversion import convert_models
 from ensemblectl.saving.writing.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
 from ensemblectl.saving.writing.manifest import build_spec, describe_file, format_manifest, hash_file
 from ensemblectl.saving.writing.originals import write_stage_originals
+from ensemblectl.saving.writing.project_files import write_project_files
 from ensemblectl.saving.writing.samples import build_samples
 from ensemblectl.saving.writing.storing import store_member
 
@@ -47,12 +49,16 @@ class FolderWriter:
         plain, rule = self.observation.plain, self.observation.rule
         outputs = self.signature.outputs if rule is None else rule.outputs
         models = plain.definition.models
-        stored = []
+
+        def store(index: int) -> StoredMember:
+            progress.show(f"writing member {index + 1} of {len(models)}, '{models[index].name}'")
+            return store_member(self.signature, outputs, index, self.folder / MEMBERS, plain)
+
+        has_time_limit = plain.definition.project is not None
+        stored = convert_models(models, store) if has_time_limit else list(map(store, range(len(models))))
         names_by_warning: dict[str, list[str]] = {}
-        for index, model in enumerate(models):
-            progress.show(f"writing member {index + 1} of {len(models)}, '{model.name}'")
-            stored.append(store_member(self.signature, outputs, index, self.folder / MEMBERS, plain))
-            for warning in stored[-1].warnings:
+        for model, member in zip(models, stored, strict=True):
+            for warning in member.warnings:
                 names_by_warning.setdefault(warning, []).append(model.name)
         if self.observation.gpu is None:  # otherwise the only member stands for the workers, and never computes
             warnings += [f"{format_names(names)}: {warning}" for warning, names in names_by_warning.items()]
@@ -67,7 +73,12 @@ class FolderWriter:
     ) -> dict[str, Any]:
         """Write the functions, and return the manifest's spec without `verification`."""
         files = {FUNCTIONS_ROLE: self._write_functions(members, warnings)} if self.signature.has_transform else {}
+        definition = self.observation.plain.definition
+        if definition.project is not None:
+            files |= write_project_files(definition.project, self.folder)
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
+        if definition.varying:
+            spec["transforms"][0]["options"]["varyingResults"] = list(map(list, definition.varying))
         if self.observation.has_list_records:
             spec["transforms"][0]["options"]["listRecords"] = True
         if self.observation.gpu is not None:
@@ -120,11 +131,13 @@ class FolderWriter:
             values.append(Value(structure=Structure(kind="leaf"), leaves=(frame,)))
         if definition.keeps_types and any(member.call.is_torch for member in layout.members):
             values.append(Value(structure=Structure(kind="leaf"), leaves=(Leaf(form=Form.TORCH),)))
+        models = definition.models if definition.predict is None else self.observation.originals
         pickled = pickle_objects(
             "the functions",
             objects,
             values,
-            members=definition.models if definition.predict is None else self.observation.originals,
+            members=models if definition.project is None else (),
+            modules=() if definition.project is None else definition.project.modules,
             keeps_models=definition.predict is not None,
             needs_pandas=needs_pandas,
         )
@@ -141,4 +154,9 @@ class FolderWriter:
         digests = {}
         for member, stored in zip(layout.members, members, strict=True):
             digests[member.member] = hash_file(stored.path, self.folder, stored.source["format"])
-        return layout.model_copy(update={"predict": layout.predict.model_copy(update={"digests": digests})})
+        changes: dict[str, Any] = {"digests": digests}
+        project = self.observation.plain.definition.project
+        if project is not None:
+            planned = {call.model for call in layout.predict.calls} if self.observation.originals else ()
+            changes["identities"] = {name: project.identities[name] for name in sorted(planned)}
+        return layout.model_copy(update={"predict": layout.predict.model_copy(update=changes)})

@@ -24,10 +24,12 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.config import Member
+from ensemble_runtime.functions.project.scratch import is_in_scratch
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.verification.transforms import TransformCheck
 from ensemble_runtime.versions.pins import normalize_name
+from ensemblectl.saving.checking.isolation import prepare_python
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 
 _REQUEST = "request.json"
@@ -63,11 +65,12 @@ def run_trial(request: TrialRequest, **variables: str) -> Outcome:
     """Run a trial in a new process and an empty folder, without GPUs, and with further environment variables."""
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
         Path(folder, _REQUEST).write_text(request.model_dump_json(by_alias=True), "utf-8")
+        command, environment = prepare_python(["-m", __name__], request.samples.parent)
         with suppress(subprocess.TimeoutExpired):
             subprocess.run(
-                [sys.executable, "-P", "-m", __name__],
+                command,
                 cwd=folder,
-                env=os.environ | {"CUDA_VISIBLE_DEVICES": "", **variables},
+                env=environment | {"CUDA_VISIBLE_DEVICES": "", **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -89,7 +92,9 @@ class _HidingFinder:
         self._packages = packages
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        return None if name in self._modules else PathFinder.find_spec(name, path, target)
+        if name in self._modules:  # a project may have a module of the same name
+            return PathFinder.find_spec(name, list(filter(is_in_scratch, sys.path)), target)
+        return PathFinder.find_spec(name, path, target)
 
     def find_distributions(self, context: Any) -> Any:
         is_hidden = normalize_name(context.name or "") in self._packages
@@ -160,11 +165,12 @@ class _Trial:
 
 
 def _list_modules() -> set[str]:
-    """Return the modules that were imported from files. Those from a pickle have no spec."""
+    """Return the modules that were imported from files, but not those of a project. Those of a pickle have no spec."""
     names = set()
     for name, module in list(sys.modules.items()):
         with suppress(AttributeError):
-            if object.__getattribute__(module, "__spec__").has_location:  # `getattr` would load a lazy module
+            spec = object.__getattribute__(module, "__spec__")  # `getattr` would load a lazy module
+            if spec.has_location and not is_in_scratch(spec.origin):
                 names.add(name)
     return names
 

@@ -28,7 +28,10 @@ def read_predict(members: Any, predict: Any, record: Record, *, is_batched: bool
     for name, model in members.items():
         if isinstance(model, tuple | list):
             raise SaveError(f"members['{name}']: with `predict`, expected one model; name each fold as a member")
-        owners[name] = model.__self__ if inspect.ismethod(model) else model
+        owner = model.__self__ if inspect.ismethod(model) else model
+        is_preprocessing = hasattr(owner, "transform") and not callable(owner) and not hasattr(owner, "predict")
+        if not is_preprocessing:  # a fitted scaler runs within the function, as all its other objects do
+            owners[name] = owner
 
     torch = sys.modules.get("torch")
     if torch is not None and not torch.is_grad_enabled():

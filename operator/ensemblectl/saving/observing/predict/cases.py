@@ -37,6 +37,8 @@ class CaseRecorder(Members):
         self._router = Router(plain.program.models, routes, plain.program.states)
         self._batches: list[RowBatch] = []
         self._latest_member = ""
+        self._is_computing = False
+        """A project has no copy of a tabular model, so the router also sees the calls that compute a member."""
         example = conform_tensors("save", slice_rows(signature.rows[0], 0, 1), specs, 1)
         self._example = RowBatch(example, self._predict(MemberCall(example)))
         """A stored row has the inputs and the outputs of all members, so this one fills in those of the others."""
@@ -53,6 +55,8 @@ class CaseRecorder(Members):
 
     def choose_place(self, member: str, size: int) -> Place:
         """See `Members.choose_place`."""
+        if self._is_computing:
+            return Place.OWN_METHOD
         self._latest_member = member
         return Place.MEMBER
 
@@ -62,7 +66,11 @@ class CaseRecorder(Members):
 
     def predict(self, call: MemberCall) -> Tensors:
         """See `Members.predict`."""
-        outputs = self._predict(call)
+        self._is_computing = True
+        try:
+            outputs = self._predict(call)
+        finally:
+            self._is_computing = False
         self._batches.append(RowBatch(_fill(call.rows, self._example.inputs), _fill(outputs, self._example.outputs)))
         return outputs
 

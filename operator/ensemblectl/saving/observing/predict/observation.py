@@ -8,13 +8,13 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
-from itertools import cycle, islice
+from typing import TYPE_CHECKING
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.functions.predict.methods import CALL
+from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import DependenceError, SaveError
 from ensemblectl.saving.observing.cases import limit_cases
 from ensemblectl.saving.observing.clock import find_clock_use
@@ -27,8 +27,9 @@ from ensemblectl.saving.observing.predict.cases import CaseRecorder
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.independence import check_batches
 from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_members, plan_placeholder
+from ensemblectl.saving.observing.predict.reference import Reference, run_reference
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
-from ensemblectl.saving.observing.predict.tracing import ProgramCopy, Tracer
+from ensemblectl.saving.observing.predict.tracing import ImportedProgram, ProgramCopy, Tracer
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
@@ -40,13 +41,13 @@ from ensemblectl.saving.tensors.padding import add_paddings
 from ensemblectl.saving.tensors.probes import run_probes
 from ensemblectl.saving.tensors.signature import Signature, derive_signature
 
+if TYPE_CHECKING:
+    from ensemblectl.saving.observing.predict.gpu_use import GpuUse
+
 _WHOLE = "predict"
 """The name of the only member, if no call is planned."""
-_MAX_RECORDS = 128
 _CALL_BYTES = 2**18
 """Each call counts as this much memory too, which limits the sample of a function with long loops."""
-_REPETITIONS = 16
-_REPETITION_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -62,17 +63,18 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
         SaveError: The function fails or is random, or cannot be served even on its own methods.
     """
     modules = [model.original for model in definition.models if model.kind is Kind.TORCH]
-    if modules:
+    if modules and definition.project is None:
         from ensemblectl.saving.observing.predict.torch_state import preserve_modules  # it imports torch
 
         cleanup.enter_context(preserve_modules(modules))
-    with record_opened_files(get_captures().paths):
-        expected = _run_reference(workspace, definition)
+    reference = _provide_reference(workspace, definition)
+    definition = replace(definition, varying=reference.varying)
+    expected = [result.mask(reference.varying) for result in reference.results]
 
     use = devices.find_gpu_use(workspace, definition, len(expected))
     kept_use = use if workspace.allows_gpus else None
 
-    reason = devices.explain_own_gpu_work(kept_use) if definition.models else "`members` names no model"
+    reason = _explain_whole_function(definition, kept_use)
     if reason is None:
         # The members must be built from the models as they are pickled, and the function may have changed them.
         current = replace(definition, models=read_models({model.name: model.original for model in definition.models}))
@@ -96,43 +98,35 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
     return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
 
-def _run_reference(workspace: Workspace, definition: Definition) -> list[Result]:
-    """Return the results of the user's own function and objects, for the first records of the sample."""
-    assert definition.combine is not None
-    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
-    count = min(len(workspace.sample.records), _MAX_RECORDS)
-    results: list[Result] = []
-    budget = SampleBudget()
-    for row in range(count):
-        workspace.progress.show(f"running plain Python: {row:,} of {count:,} records")
-        results += compute(workspace.sample.take([row]))
-        if budget.is_spent(len(results), sum(values.nbytes for values in results[-1].values())):
-            break
+def _explain_whole_function(definition: Definition, use: GpuUse | None) -> str | None:
+    """Return why no call is planned, if that is known before any is traced."""
+    project = definition.project
+    if not definition.models:
+        return "`members` names no model" if project is None else project.reason
+    if project is not None and use is not None and use.precisions:  # a worker on a CPU would not recognize them
+        return "its models compute in 16 bits"
+    return devices.explain_own_gpu_work(use)
 
-    deadline = time.monotonic() + _REPETITION_SECONDS
-    for row in islice(cycle(range(len(results))), _REPETITIONS):
-        differing, _ = compare_results([results[row]], compute(workspace.sample.take([row])), tolerances.FP32)
-        if differing:
-            raise SaveError(
-                "function 'predict' is random: it returns other values each time; call `eval()` on its modules, remove "
-                "random augmentation, or derive the seed from the record"
-            )
-        if time.monotonic() > deadline:
-            break
-    return results
+
+def _provide_reference(workspace: Workspace, definition: Definition) -> Reference:
+    if definition.project is not None:
+        return Reference(definition.project.results, definition.project.varying)
+    with record_opened_files(get_captures().paths):
+        return run_reference(definition, workspace.sample, workspace.progress)
 
 
 def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result]) -> Observation:
     """Raise `SaveError` with the reason, if `base` has models and no member can compute any of their calls."""
     assert base.combine is not None and base.predict is not None
     try:
-        program = ProgramCopy(base.combine, base.models, widens_halves=base.predict.widens_halves)
+        program_class = ProgramCopy if base.project is None else ImportedProgram
+        program = program_class(base.combine, base.models, widens_halves=base.predict.widens_halves)
     except Exception as error:  # loading runs the methods of the user's objects
         raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
     started = time.monotonic()
     traces = _trace_sample(workspace, base, program, len(expected))
     record_seconds = (time.monotonic() - started) / len(traces)
-    warnings: list[str] = []
+    warnings = list(_describe_varying(base))
     drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
@@ -171,6 +165,12 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result])
     )
 
 
+def _describe_varying(definition: Definition) -> Iterator[str]:
+    if definition.varying:
+        names = format_names(".".join(keys) for keys in definition.varying)
+        yield f"{names}: this part of the result changes with each call, so it is served, but never compared"
+
+
 def _plan_members(program: ProgramCopy, traces: Sequence[_Trace], obstacles: Mapping[str, str]) -> list[PlannedMember]:
     if not program.models:
         return [plan_placeholder(_WHOLE, len(traces))]
@@ -192,7 +192,7 @@ def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, 
         try:
             (result,) = compute_results(plain, tracer.call, workspace.sample.take([row]))
         except SaveError as error:
-            raise SaveError(f"from its pickle, {error}") from error
+            raise SaveError(f"from its pickle, {error}" if base.project is None else str(error)) from error
         traces.append(_Trace(tracer, result))
         size = sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in tracer.calls)
         if budget.is_spent(len(traces), size):

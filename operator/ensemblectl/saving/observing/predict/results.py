@@ -30,7 +30,7 @@ def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample
     try:
         result = function(argument)
         by_record = split_result(result, len(sample.records)) if layout.is_batched else [result]
-        return [Result(value, is_named=has_names(value)) for value in by_record]
+        return [Result(value, is_named=has_names(value)).mask(plain.definition.varying) for value in by_record]
     except Exception as error:  # the user's code may raise anything
         raise SaveError(f"function 'predict' fails on `data`: {summarize_error(error)}") from error
 

@@ -16,7 +16,7 @@ from ensemble_runtime.devices.placement import ON_CPU, Placement, apply_placemen
 from ensemble_runtime.functions.archive import MODULES_KEY
 from ensemble_runtime.functions.layout import MODELS_KEY
 from ensemble_runtime.functions.predict.arguments import needs_gradients
-from ensemble_runtime.functions.predict.methods import ROUTED_METHODS, Method, route_method
+from ensemble_runtime.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
 from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.functions.structures import flatten_arguments, flatten_output, to_array
 from ensemblectl.saving.packing.pickling import pickle_objects
@@ -58,6 +58,30 @@ class ProgramCopy:
         with apply_placement(self._placement), _replace_modules(self._objects[MODULES_KEY]):
             return self._objects["predict"](argument)
 
+    def list_methods(self, name: str) -> Sequence[str]:
+        """Return the methods of a model whose calls may be planned."""
+        return ROUTED_METHODS
+
+
+class ImportedProgram(ProgramCopy):
+    """The function of a project and its models. This process has imported them as a server will."""
+
+    def __init__(self, function: Callable[[Any], Any], models: Sequence[Model], *, widens_halves: bool) -> None:
+        self.originals = {model.name: model for model in models}
+        self.widens_halves = widens_halves
+        self.models = {model.name: model.original for model in models}
+        self.states = {name: ModelState(model) for name, model in self.models.items()}
+        self.stateful = set()
+        self._function = function
+
+    def call(self, argument: Any) -> Any:
+        """See `ProgramCopy.call`."""
+        return self._function(argument)
+
+    def list_methods(self, name: str) -> Sequence[str]:
+        """A module's own `predict` has no export, but the forward pass within it does."""
+        return (CALL, "forward") if self.originals[name].kind is Kind.TORCH else ROUTED_METHODS
+
 
 @contextmanager
 def _replace_modules(modules: Mapping[str, Any]) -> Iterator[None]:
@@ -86,7 +110,8 @@ class Tracer:
         """Return the function's result."""
         with ExitStack() as undoing:
             for name, model in self._program.models.items():
-                undos = [route_method(model, method, partial(self._trace, name, method)) for method in ROUTED_METHODS]
+                methods = self._program.list_methods(name)
+                undos = [route_method(model, method, partial(self._trace, name, method)) for method in methods]
                 for undo in filter(None, undos):
                     undoing.callback(undo)
                 if not any(undos):

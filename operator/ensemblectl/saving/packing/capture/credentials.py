@@ -11,7 +11,7 @@ _PASSWORD_NAME = re.compile(r"(password|passwd|passphrase|secret|secret_value|au
 _KEY_NAME = re.compile(r"(token|credentials?|(api|access|account|private|secret)[-_]?key)$", re.IGNORECASE)
 _KEY = re.compile(r"[\w.+/=:~-]{8,}", re.ASCII)
 """It excludes a tokenizer's special tokens, such as `<|endoftext|>`."""
-_KNOWN_FORMS = re.compile(
+KNOWN_FORMS = re.compile(
     r"""://[^\s/:@]*:[^\s/@{}]+@                 # a URL with a password
     | -----BEGIN[ A-Z]*PRIVATE[ ]KEY
     | \b(AKIA|ASIA)[A-Z0-9]{16}\b                # AWS
@@ -73,4 +73,4 @@ class CredentialScan:
     def _has_known_form(self, text: str) -> bool:
         if len(text) < _MIN_KEY_CHARACTERS:
             return False
-        return bool(_KNOWN_FORMS.search(text)) or any(known in text for known in self._known)
+        return bool(KNOWN_FORMS.search(text)) or any(known in text for known in self._known)

@@ -73,12 +73,16 @@ class Captures:
             )
         return warnings
 
-    def describe_files(self, records: Iterable[Mapping[Any, object]]) -> list[str]:
-        """Return a warning if the code uses other files than those of the records, which clients send."""
+    def list_files(self, records: Iterable[Mapping[Any, object]]) -> list[str]:
+        """Return the files that the code uses, apart from those of the records, which clients send."""
         sent: set[Path] = set()
         for record in records:
             sent.update(value.absolute() for value in record.values() if isinstance(value, Path))
-        files = sorted(map(str, select_user_files(self.paths) - sent))
+        return sorted(map(str, select_user_files(self.paths) - sent))
+
+    def describe_files(self, records: Iterable[Mapping[Any, object]]) -> list[str]:
+        """Return a warning if there are any such files."""
+        files = self.list_files(records)
         if not files:
             return []
         return [

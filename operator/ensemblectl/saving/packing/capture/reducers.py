@@ -5,16 +5,20 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import pkgutil
+import sqlite3
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from operator import methodcaller
+from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.devices.captured_models import load_onnx_session, load_script_module
+from ensemble_runtime.functions.captured_files import load_database, load_open_file
 from ensemble_runtime.functions.keras_models import PicklableKerasModel
 from ensemblectl.saving.packing.user_code import is_user_module
 
@@ -23,12 +27,29 @@ _LOCK_FACTORIES = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLo
 
 def reduce_by_reference(obj: object) -> Any:
     """Refer to the environment and to ufuncs by their modules, in which the loading process finds its own."""
+    # cloudpickle knows only plain modules, and torch replaces some of its own with objects of other classes.
+    if isinstance(obj, ModuleType) and type(obj) is not ModuleType and (name := _find_module_name(obj)) is not None:
+        return pkgutil.resolve_name, (name,)
     for name in ("environ", "environb"):
         if hasattr(os, name) and obj is getattr(os, name):
             return getattr, (os, name)
     if isinstance(obj, np.ufunc) and (module := _find_defining_module(obj)) is not None:
         return getattr, (module, obj.__name__)
     return NotImplemented
+
+
+def _find_module_name(module: ModuleType) -> str | None:
+    return next((name for name, loaded in list(sys.modules.items()) if loaded is module), None)
+
+
+def reduce_open_file(obj: Any) -> Any:
+    """Store a SQLite connection with its database, and a file that is being read with its content and position."""
+    if type(obj) is sqlite3.Connection:
+        return load_database, (obj.serialize(), obj.row_factory)
+    is_file = type(obj) in (io.BufferedReader, io.TextIOWrapper) and not obj.closed
+    if not is_file or obj.writable() or not obj.seekable() or not isinstance(getattr(obj, "name", None), str):
+        return NotImplemented
+    return load_open_file, (Path(obj.name).read_bytes(), obj.tell(), getattr(obj, "encoding", None))
 
 
 def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:

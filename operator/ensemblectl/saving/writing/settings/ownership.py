@@ -8,6 +8,7 @@ from enum import Enum
 from typing import Any
 
 from ensemble_runtime.config import ModelFormat, Precision
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, PROJECT_ROLE
 from ensemblectl.saving.writing.folder import BACKGROUND, MEMBERS
 from ensemblectl.saving.writing.settings.edits import (
     Edit,
@@ -34,7 +35,7 @@ GENERATED = (
     "verification.uri|sha256",
     "transforms.Functions.allowCode",
     "transforms.Functions.files.*.uri|sha256",
-    "transforms.Functions.options.batched|predict|sentRecords",
+    "transforms.Functions.options.batched|predict|sentRecords|varyingResults",
     *_in_tensors("datatype|shape|columns|columnTypes|positions|mediaTypes"),
 )
 """These follow from the arguments of `save`, so no setting can change them."""
@@ -141,7 +142,9 @@ class History:
 
     def _is_still_fitted(self, field: FieldPath) -> bool:
         """Return whether nothing has changed that a value was fitted to."""
-        paths: list[FieldPath] = [("spec", "transforms", "Functions", "files", "functions", "sha256")]
+        paths: list[FieldPath] = []
+        for role in (FUNCTIONS_ROLE, PROJECT_ROLE):
+            paths.append(("spec", "transforms", "Functions", "files", role, "sha256"))
         if field[1] == "members":
             paths.append((*field[:3], "model", "sha256"))
         else:

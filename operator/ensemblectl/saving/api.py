@@ -1,0 +1,163 @@
+"""The function `ensemblectl.save`; see docs/reference/save.md."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.errors import EnsembleError
+from ensemblectl.messages import note, show_notes
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.arguments import Arguments, read_arguments
+from ensemblectl.saving.observing.predict.reference import run_reference
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.live import find_pickling_obstacle
+from ensemblectl.saving.project.requests import Options, make_request
+from ensemblectl.saving.project.steps import save_project
+from ensemblectl.saving.project.target import find_source, parse_target
+from ensemblectl.saving.reading.records.data_files import read_data
+from ensemblectl.saving.reading.records.file_records import describe_file_records
+from ensemblectl.saving.report import SaveReport
+from ensemblectl.saving.run import save_arguments
+from ensemblectl.saving.tensors.rules import read_weighting
+from ensemblectl.saving.writing.folder import MANIFEST
+
+__all__ = ["SaveReport", "save"]
+
+
+def save(
+    folder: str | os.PathLike[str],
+    members: Mapping[str, Any] | Sequence[str] | None = None,
+    combine: Callable[[dict[str, Any], Any], Any] | None = None,
+    *,
+    data: Any,
+    predict: Callable[[Any], Any] | str | None = None,
+    rule: str | None = None,
+    weights: Mapping[str, float] | Sequence[float] | None = None,
+    postprocess: Callable[[Any, Any], Any] | None = None,
+    batched: bool = False,
+    verify: bool = True,
+    explain: bool = False,
+    manifest: Mapping[str, Any] | None = None,
+    project: str | os.PathLike[str] | None = None,
+    include: Sequence[str] = (),
+    exclude: Sequence[str] = (),
+) -> SaveReport:
+    """Write models and the functions around them into a folder, whose ``ensemble.yaml`` can be served without an edit.
+
+    It prints its progress and its report on standard error.
+
+    Example:
+        Average two models of the logarithm of a price, and serve the price::
+
+            members = {"trees": (trees, engineer), "linear": (linear, engineer)}
+            ensemblectl.save("price", members, postprocess=lambda mean, frame: np.exp(mean), data=houses, batched=True)
+
+        Serve the function `predict` of the file ``infer.py`` in the working directory, with all that it needs::
+
+            ensemblectl.save("fraud", predict="infer:predict", data="records.jsonl")
+
+    Args:
+        folder: The destination, whose name is the ensemble's. The files of an earlier `save` in it are replaced,
+            but your settings and comments in its manifest stay.
+        members: By name, a model, or a model with its preprocessing function. That function takes a record, and returns
+            the model's input with any number of rows. For a project, names or patterns that narrow the models it finds.
+        combine: Takes each member's output for those rows by name, and the record. It returns an array, a mapping
+            of named results, or any other value that JSON can hold.
+        data: A DataFrame, or a list of records or strings, as clients will send them. A `pathlib.Path` marks a file,
+            and a NumPy array a tensor. If no member has a function, it may also be an array of rows, and with
+            `predict` a list of lists. A path names a file of JSON Lines, JSON, CSV or Parquet, or a folder of files.
+        predict: The whole ensemble as one function of a record, which calls the models itself. `members` then names
+            those whose calls are to be planned, and may be empty. A string such as ``infer:predict`` names the function
+            of a project, which is saved from its source.
+        rule: Without `combine`, a built-in rule. The default is the mean.
+        weights: The members' weights in that rule, by name or in their order.
+        postprocess: Takes the rule's output for a record's rows, and the record. It returns what `combine` may return.
+        batched: Whether the functions take a DataFrame, and return one row for each of its rows. `predict` takes
+            several records in the form of `data`.
+        verify: Whether to serve the folder from a new process, and compare its results with those of plain Python.
+        explain: Whether to enable explanations, and store 100 records of `data` as their background.
+        manifest: Settings to merge into the manifest, under ``metadata`` and ``spec``. Members and tensors are matched
+            by their names, and None removes a setting.
+        project: The folder of a project. The default is the working directory.
+        include: Paths or patterns of a project's files that are stored although they would be left out.
+        exclude: Paths or patterns of a project's files that are left out.
+
+    Raises:
+        EnsembleError: The ensemble cannot be served as it is, or the served results differ. The folder is unchanged.
+    """
+    has_rule = rule is not None or weights is not None
+    last_function = _choose_last_function(combine, postprocess, predict, has_rule=has_rule)
+    destination = Path(folder).expanduser()
+    options = Options(include, exclude, batched=batched, verify=verify, explain=explain, manifest=manifest)
+    if isinstance(predict, str):
+        root = Path(project or ".").expanduser().resolve()
+        report = save_project(make_request(destination, root, parse_target(predict, root), data, options, members))
+    elif project is not None:
+        raise SaveError('`project` needs the name of its function, as in predict="infer:predict"')
+    else:
+        if isinstance(data, str | os.PathLike):
+            files = read_data(Path(data).expanduser(), is_batched=batched)
+            data = describe_file_records(files.paths)[0] if files.records is None else files.records
+        models = {} if members is None and predict is not None else members
+        arguments = read_arguments(models, last_function, data, predict=predict, batched=batched)
+        definition = replace(arguments.definition, has_postprocess=postprocess is not None)
+        has_weighting = combine is None and predict is None
+        names = [model.name for model in definition.models]
+        weighting = read_weighting(rule, weights, names) if has_weighting else None
+        arguments = replace(arguments, definition=definition, weighting=weighting)
+        report = _save_objects(destination, arguments, options, predict, data)
+
+    report = replace(report, manifest=destination / MANIFEST)
+    with show_notes():
+        note(str(report))
+    return report
+
+
+def _save_objects(destination: Path, arguments: Arguments, options: Options, predict: Any, data: Any) -> SaveReport:
+    """Pickle the live objects, unless `predict` comes from a project and needs more than a pickle holds."""
+    source = None if predict is None else find_source(predict)
+    obstacle = None if source is None else find_pickling_obstacle(arguments)
+    notes = []
+    if source is not None and obstacle is not None:
+        root, entry = source
+        live = run_reference(arguments.definition, arguments.sample, Progress())
+        try:
+            report = save_project(make_request(destination, root, entry, data, options), live)
+        except EnsembleError as error:
+            notes.append(f"{entry} cannot be saved from its source instead: {str(error).splitlines()[0]}")
+        else:
+            return replace(
+                report, project=[f"saved {entry} from its source in {root}, because {obstacle}", *report.project]
+            )
+    try:
+        report = save_arguments(
+            destination, arguments, options.manifest, verify=options.verify, explain=options.explain
+        )
+    except SaveError as error:
+        error.args = ("; ".join([str(error), *notes]),)
+        raise
+    return replace(report, warnings=[*report.warnings, *notes])
+
+
+def _choose_last_function(combine: Any, postprocess: Any, predict: Any, *, has_rule: bool) -> Any:
+    """Return the function that computes the results, or None."""
+    if predict is not None:
+        if has_rule or combine is not None or postprocess is not None:
+            raise SaveError("`predict` is the whole ensemble; remove `combine`, `postprocess`, `rule` and `weights`")
+        if inspect.iscoroutinefunction(predict):
+            raise SaveError("predict: got an async function; pass `lambda record: asyncio.run(predict(record))`")
+        return predict
+    if combine is None:
+        if postprocess is not None and not callable(postprocess):
+            raise SaveError(f"postprocess: got a {type(postprocess).__name__}, expected a function")
+        return postprocess
+    if postprocess is not None:
+        raise SaveError("`postprocess` follows a rule, which `combine` replaces; pass only one of the two functions")
+    if has_rule:
+        raise SaveError("`rule` and `weights` replace `combine`; pass a function that follows them as `postprocess`")
+    return combine

@@ -1,0 +1,114 @@
+"""Runs the checks of a project where its own files, the home folder and the network are unavailable."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import ensemble_operator
+import ensemble_runtime
+import ensemblectl
+from ensemble_runtime.commands.base import DEFAULT_CACHE
+from ensemblectl.saving.checking import namespaces
+
+_TRIAL_SECONDS = 60.0
+
+
+@dataclass(frozen=True)
+class _Isolation:
+    environment: Mapping[str, str]
+    hidden: Sequence[Path]
+    obstacle: str | None = None
+    """Why nothing is hidden."""
+
+
+_current: ContextVar[_Isolation | None] = ContextVar("isolation", default=None)
+_INSTALLED_FOLDERS = [folder for folder in sys.path if folder.endswith(("-packages", ".zip", "lib-dynload"))]
+"""They are read before a project has changed `sys.path`."""
+
+
+@contextmanager
+def isolate_checks(originals: Sequence[Path], environment: Mapping[str, str]) -> Iterator[None]:
+    """Hide these paths and the home folder from the checks in the block, and give them the environment of `save`."""
+    home = [Path(environment["HOME"])] if environment.get("HOME") else []
+    isolation = _Isolation(environment, [path for path in (*originals, *home) if path.name])
+    token = _current.set(replace(isolation, obstacle=_find_obstacle(isolation)))
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def prepare_python(arguments: Sequence[str], folder: Path) -> tuple[list[str], dict[str, str]]:
+    """Return the command and the environment of a new interpreter that checks a saved folder."""
+    # Without -P, the working directory would be importable.
+    command = [sys.executable, "-P", *arguments]
+    isolation = _current.get()
+    if isolation is None:
+        return command, dict(os.environ)
+    return command if isolation.obstacle else _isolate(command, isolation, [folder]), dict(isolation.environment)
+
+
+def list_isolation_warnings() -> list[str]:
+    """Return a warning if the checks could have used what a server will lack."""
+    isolation = _current.get()
+    if isolation is None or isolation.obstacle is None:
+        return []
+    return [
+        f"the check could not hide the project's folder, the home folder and the network ({isolation.obstacle}); run "
+        "`ensemblectl verify` on another machine"
+    ]
+
+
+def _isolate(command: Sequence[str], isolation: _Isolation, needed: Sequence[Path]) -> list[str]:
+    kept = [*needed, *_list_own_folders(isolation.environment)]
+    paths = {"hidden": _resolve(isolation.hidden), "kept": _resolve(kept), "links": _list_links(kept)}
+    return [sys.executable, "-I", "-S", namespaces.__file__, json.dumps(paths), *command]
+
+
+def _resolve(paths: Sequence[Path]) -> list[str]:
+    return sorted({str(path.resolve()) for path in paths if path.exists()})
+
+
+def _list_links(paths: Sequence[Path]) -> dict[str, str]:
+    """Return the links on the way to some paths, as an installer of Python puts them into the home folder."""
+    links = {}
+    pending = [part for path in (*paths, Path(sys.executable)) for part in (path, *path.parents)]
+    while pending:
+        path = pending.pop()
+        place = str(path.parent.resolve() / path.name)
+        if path.is_symlink() and place not in links:
+            links[place] = str(path.readlink())
+            target = path.parent / links[place]
+            pending += [target, *target.parents]
+    return links
+
+
+def _list_own_folders(environment: Mapping[str, str]) -> list[Path]:
+    """Return those of the interpreter and its packages, and those in which the server keeps its own files."""
+    DEFAULT_CACHE.parent.mkdir(parents=True, exist_ok=True)
+    packages = [next(iter(package.__path__)) for package in (ensemble_operator, ensemble_runtime, ensemblectl)]
+    libraries = filter(None, environment.get("LD_LIBRARY_PATH", "").split(":"))
+    folders = [sys.prefix, sys.base_prefix, *_INSTALLED_FOLDERS, *packages, *libraries, tempfile.gettempdir()]
+    return [*map(Path, folders), DEFAULT_CACHE.parent]
+
+
+def _find_obstacle(isolation: _Isolation) -> str | None:
+    if sys.platform != "linux":
+        return "that needs Linux"
+    try:
+        command = _isolate([sys.executable, "-P", "-c", "import ensemblectl, numpy"], isolation, [])
+        done = subprocess.run(
+            command, cwd="/", env=isolation.environment, capture_output=True, text=True, timeout=_TRIAL_SECONDS
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    return None if done.returncode == 0 else "".join(done.stderr.strip().splitlines()[-1:])

@@ -1,0 +1,84 @@
+"""Runs the user's own `predict` on the sample, and finds the parts of its result that change with each call."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import cycle, islice
+
+from ensemble_runtime.compare import tolerances
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.observation import SampleBudget
+from ensemblectl.saving.observing.predict import varying
+from ensemblectl.saving.observing.predict.results import compare_results, compute_results
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.reading.definition import Definition
+from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
+from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.plain import PlainEnsemble
+
+_MAX_RECORDS = 128
+_REPETITIONS = 16
+_REPETITION_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class Reference:
+    """The results of the first records of the sample."""
+
+    results: Sequence[Result]
+    varying: VaryingKeys = ()
+
+    def add_varying(self, keys: Iterable[tuple[str, ...]]) -> Reference:
+        """Return the reference with further parts that are not compared."""
+        return replace(self, varying=tuple(sorted({*self.varying, *keys})))
+
+    def without_objects(self) -> Reference:
+        """Return a reference that a process without the user's classes can unpickle."""
+        return replace(self, results=[result.without_objects() for result in self.results])
+
+
+def run_reference(
+    definition: Definition, sample: Sample, progress: Progress, repetition_seconds: float = _REPETITION_SECONDS
+) -> Reference:
+    """Return the results of the user's own function and objects.
+
+    Raises:
+        SaveError: The function fails, or its predictions are random.
+    """
+    assert definition.combine is not None
+    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
+    count = min(len(sample.records), _MAX_RECORDS)
+    results: list[Result] = []
+    reference = Reference(results)
+    budget = SampleBudget()
+    for row in range(count):
+        progress.show(f"running plain Python: {row:,} of {count:,} records")
+        results += compute(sample.take([row]))
+        reference = reference.add_varying(varying.find_timestamps(results[-1]))
+        if budget.is_spent(len(results), sum(values.nbytes for values in results[-1].values())):
+            break
+
+    deadline = time.monotonic() + repetition_seconds
+    for row in islice(cycle(range(len(results))), _REPETITIONS):
+        reference = _check_repetition(reference, row, compute(sample.take([row]))[0])
+        if time.monotonic() > deadline:
+            break
+    if varying.may_have_duration(results[0]):  # a rounded one may have been equal so far
+        with varying.slow_down():
+            reference = reference.add_varying(varying.find_varying_keys(results[0], compute(sample.take([0]))[0]))
+    return reference
+
+
+def _check_repetition(reference: Reference, row: int, repeated: Result) -> Reference:
+    reference = reference.add_varying(varying.find_varying_keys(reference.results[row], repeated))
+    expected = reference.results[row].mask(reference.varying)
+    differing, _ = compare_results([expected], [repeated.mask(reference.varying)], tolerances.FP32)
+    if differing:
+        raise SaveError(
+            "function 'predict' is random: it returns other values each time; call `eval()` on its modules, remove "
+            "random augmentation, or derive the seed from the record"
+        )
+    return reference

@@ -1,0 +1,155 @@
+"""Imports a stored project as a server will, and writes the folder. It is a step of `processes`."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.config.base import MAX_MEMBERS
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.project.loading import load_project
+from ensemblectl.messages import format_names
+from ensemblectl.saving.checking.isolation import isolate_checks
+from ensemblectl.saving.errors import ReproductionError, SaveError, UnconvertedError
+from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.results import compare_results, compute_results
+from ensemblectl.saving.observing.predict.varying import find_varying_keys
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.messages import BuildRequest
+from ensemblectl.saving.project.models.discovery import FoundModel, ModelFinder
+from ensemblectl.saving.project.survey import read_project_arguments
+from ensemblectl.saving.reading.definition import to_object_name
+from ensemblectl.saving.reading.project import ImportedProject
+from ensemblectl.saving.report import SaveReport
+from ensemblectl.saving.run import save_arguments
+from ensemblectl.saving.running.plain import PlainEnsemble
+
+_PLANNING_SECONDS = 1.5
+"""The time of the records from which calls are planned. They run about six more times."""
+_MIN_PLANNED_RECORDS = 4
+_MAX_ROUNDS = 3
+
+
+def build_project(build: BuildRequest) -> SaveReport:
+    """Write and check the folder of a stored project.
+
+    Raises:
+        ReproductionError: The copy does not give the results of the project itself, whatever its members are.
+        EnsembleError: The folder cannot be written, or its server differs.
+    """
+    environment = dict(os.environ)
+    progress = Progress()
+    progress.show("importing the stored copy", is_slow=True)
+    try:
+        root = load_project(build.files)
+    except Exception as error:  # the user's code may raise anything
+        cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
+        raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
+
+    finder = ModelFinder(root)
+    reference, rows = _compare_copy(build, finder, progress)
+    models = finder.list_models(build.survey.entry.module)
+    obstacles = _list_obstacles(models, build)
+    with isolate_checks(build.originals, environment):
+        for _ in range(_MAX_ROUNDS):
+            try:
+                return _save(build, reference, rows, models, obstacles)
+            except UnconvertedError as error:
+                obstacles |= error.causes
+        return _save(build, reference, rows, models, dict.fromkeys(models, "others cannot be converted") | obstacles)
+
+
+def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -> tuple[Reference, list[int]]:
+    """Run the records of the survey. Return its reference, and the rows from which to plan."""
+    arguments = read_project_arguments(build.request, build.survey.file_arguments, {})
+    assert arguments.definition.combine is not None
+    plain = PlainEnsemble(arguments.definition)
+    reference = build.survey.reference
+    rows = []
+    seconds = 0.0
+    for row, expected in enumerate(reference.results):
+        progress.show(f"finding the models: {row:,} of {len(reference.results):,} records")
+        known = finder.count_models()
+        started = time.process_time()
+        try:
+            with finder.observe():
+                (result,) = compute_results(plain, arguments.definition.combine, arguments.sample.take([row]))
+        except SaveError as error:
+            raise ReproductionError(f"in the stored copy, {error}") from error
+        # The first record of a model also loads it.
+        has_new_model = finder.count_models() > known
+        seconds += 0 if has_new_model else time.process_time() - started
+        if has_new_model or row < _MIN_PLANNED_RECORDS or seconds < _PLANNING_SECONDS:
+            rows.append(row)
+
+        reference = reference.add_varying(find_varying_keys(expected, result, finder.root))
+        pair = [each.mask(reference.varying) for each in (expected, result)]
+        if compare_results(pair[:1], pair[1:], tolerances.FP32)[0]:
+            position = arguments.sample.positions[row]
+            raise ReproductionError(f"the stored copy gives another result than the project for record {position + 1}")
+    return reference, rows
+
+
+def _list_obstacles(models: Mapping[str, FoundModel], build: BuildRequest) -> dict[str, str]:
+    """Return why each model that gets no member runs as it is."""
+    patterns = build.request.members
+    for pattern in patterns:
+        if not any(_is_chosen(name, [pattern]) for name in models):
+            found = format_names(models, MAX_MEMBERS) or "none"
+            raise ReproductionError(f"--member: got '{pattern}', expected one of the models that were called: {found}")
+    obstacles = {}
+    for name, model in models.items():
+        obstacle = build.obstacle or model.obstacle
+        if patterns and not _is_chosen(name, patterns):
+            obstacle = "--member does not name it"
+        if obstacle is not None:
+            obstacles[name] = obstacle
+    return obstacles
+
+
+def _is_chosen(name: str, patterns: Sequence[str]) -> bool:
+    """A pattern matches the model's name, the variable that holds it, or its name in the manifest."""
+    member = to_object_name(name, "member")
+    for pattern in patterns:
+        if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*") or fnmatchcase(member, pattern):
+            return True
+    return False
+
+
+def _save(
+    build: BuildRequest,
+    reference: Reference,
+    rows: Sequence[int],
+    models: Mapping[str, FoundModel],
+    obstacles: Mapping[str, str],
+) -> SaveReport:
+    request = build.request
+    members = {name: model for name, model in models.items() if name not in obstacles}
+    objects = {name: model.model for name, model in members.items()}
+    arguments = read_project_arguments(request, build.survey.file_arguments, objects)
+    project = ImportedProject(
+        files=build.files,
+        digests=build.digests,
+        identities={name: model.identity for name, model in members.items()},
+        modules=build.survey.modules,
+        results=[reference.results[row] for row in rows],
+        varying=reference.varying,
+        reason="none of them can be a member" if models else "it calls no model of a supported library",
+    )
+    definition = replace(arguments.definition, project=project)
+    arguments = replace(arguments, definition=definition, sample=arguments.sample.take(rows))
+    try:
+        report = save_arguments(
+            request.destination, arguments, request.manifest, verify=request.verify, explain=request.explain
+        )
+    except SaveError as error:
+        if members:
+            raise
+        raise ReproductionError(str(error)) from error
+    unplanned = {name: f"runs as it is, because {obstacle}" for name, obstacle in obstacles.items()}
+    return replace(report, calls={**report.calls, **unplanned})

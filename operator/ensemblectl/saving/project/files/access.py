@@ -1,0 +1,185 @@
+"""Observes the files, the variables and the packages that a project uses.
+
+An audit hook sees what Python opens, but not what a compiled library does. A trace function therefore also collects
+the paths that the project's own code holds, and those that it passes to libraries.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from importlib.machinery import SourceFileLoader
+from itertools import islice
+from pathlib import Path, PurePath
+from types import FrameType, ModuleType
+from typing import Any
+from unittest.mock import patch
+
+from ensemblectl.saving.packing.user_code import is_user_source
+
+_MAX_INSPECTIONS = 512
+"""Of one function, or of one line that calls a library."""
+_MAX_ITEMS = 256
+_MAX_PATH_CHARACTERS = 1024
+_MAX_TEXTS = 200_000
+_WRITE_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_TRUNC | os.O_EXCL
+_EXECUTE_MODULE = SourceFileLoader.exec_module
+_ENVIRONMENT_READER = os.environ.__getitem__.__code__
+_ENVIRONMENT_MODULES = ("os", "collections.abc", "_collections_abc")
+
+
+@dataclass
+class Accesses:
+    """The observations. All paths are absolute, and existed when they were seen, unless they were written."""
+
+    read: set[str] = field(default_factory=set)
+    """Those that Python has opened for reading."""
+    passed: set[str] = field(default_factory=set)
+    """Those that the code has passed to a library."""
+    written: set[str] = field(default_factory=set)
+    """Those whose first opening has not read them."""
+    listed: set[str] = field(default_factory=set)
+    named: set[str] = field(default_factory=set)
+    """Those that have only been values of the code."""
+    variables: set[str] = field(default_factory=set)
+    """The environment variables that the project's own code has read."""
+    modules: set[str] = field(default_factory=set)
+    """Those that its pickles name, or that it has imported by a computed name."""
+
+    def list_inputs(self) -> set[Path]:
+        """Return the paths that the code may have read. A library gets the name of its log or its output too."""
+        return set(map(Path, self.read | (self.passed - self.written)))
+
+
+class AccessRecorder:
+    """Records the accesses of all threads. Its audit hook stays for the life of the process."""
+
+    def __init__(self) -> None:
+        self.accesses = Accesses()
+        self._is_active = False
+        self._inspections = Counter[object]()
+        self._texts: set[tuple[str, bool]] = set()
+        sys.addaudithook(self._handle_event)
+
+    @contextmanager
+    def record(self) -> Iterator[None]:
+        """Observe the block."""
+        self._is_active = True
+        threading.settrace(self._trace_call)
+        sys.settrace(self._trace_call)
+        try:
+            with patch.object(SourceFileLoader, "exec_module", _execute_module):
+                yield
+        finally:
+            sys.settrace(None)
+            threading.settrace(None)
+            self._is_active = False
+
+    def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._is_active:
+            return
+        if event == "open":
+            self._add_opened(arguments[0], is_written=bool(arguments[2] & _WRITE_FLAGS))
+        elif event == "sqlite3.connect":
+            name = os.fsdecode(arguments[0]).removeprefix("file:").partition("?")[0]
+            self._add_opened(name, is_written=not os.path.lexists(name))
+        elif event in ("os.listdir", "os.scandir") and not isinstance(arguments[0], int) and not _is_import_lookup():
+            self.accesses.listed.add(_to_absolute(arguments[0] or "."))
+        elif event == "pickle.find_class":
+            self.accesses.modules.add(arguments[0])
+
+    def _add_opened(self, name: Any, *, is_written: bool) -> None:
+        if isinstance(name, int):  # a file descriptor
+            return
+        path = _to_absolute(name)
+        if is_written and path not in self.accesses.read:
+            self.accesses.written.add(path)
+        elif os.path.isfile(path):  # noqa: PTH113 - unlike `Path`, it accepts any text
+            self.accesses.read.add(path)
+
+    def _trace_call(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any] | None:
+        code = frame.f_code
+        if code is _ENVIRONMENT_READER:
+            self._add_variable(frame)
+            return None
+        caller = frame.f_back
+        is_own = is_user_source(code.co_filename)
+        if not is_own and (caller is None or not is_user_source(caller.f_code.co_filename)):
+            return None
+        place = code if is_own or caller is None else (caller.f_code, caller.f_lasti)
+        self._inspections[place] += 1
+        if self._inspections[place] > _MAX_INSPECTIONS:
+            return None
+
+        if not is_own:
+            package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            if code.co_name == "import_module":
+                self.accesses.modules.add(str(frame.f_locals.get("name")))
+            self._add_values(frame.f_locals.values(), is_passed=package not in sys.stdlib_module_names)
+        frame.f_trace_lines = False
+        return self._trace_own_return if is_own else self._trace_library_return
+
+    def _trace_own_return(self, frame: FrameType, event: str, result: Any) -> Callable[..., Any]:
+        if event == "return":
+            self._add_values([result, *frame.f_locals.values(), *frame.f_code.co_consts], is_passed=False)
+        return self._trace_own_return
+
+    def _trace_library_return(self, frame: FrameType, event: str, result: Any) -> Callable[..., Any]:
+        if event == "return":
+            self._add_values([result], is_passed=False)
+        return self._trace_library_return
+
+    def _add_variable(self, frame: FrameType) -> None:
+        reader: FrameType | None = frame
+        while reader is not None and reader.f_globals.get("__name__") in _ENVIRONMENT_MODULES:
+            reader = reader.f_back
+        if reader is not None and is_user_source(reader.f_code.co_filename):
+            self.accesses.variables.add(str(frame.f_locals["key"]))
+
+    def _add_values(self, values: Iterable[Any], *, is_passed: bool) -> None:
+        for text in _list_texts(list(values)):
+            is_candidate = 0 < len(text) <= _MAX_PATH_CHARACTERS and len(self._texts) < _MAX_TEXTS
+            if not is_candidate or (text, is_passed) in self._texts:
+                continue
+            self._texts.add((text, is_passed))
+            if os.path.exists(text):  # noqa: PTH110 - unlike `Path`, it accepts any text
+                (self.accesses.passed if is_passed else self.accesses.named).add(_to_absolute(text))
+
+
+def _execute_module(loader: SourceFileLoader, module: ModuleType) -> None:
+    """Import an installed module without the trace function, which would double the time."""
+    trace = sys.gettrace()
+    if not is_user_source(str(loader.path)):
+        sys.settrace(None)
+    try:
+        _EXECUTE_MODULE(loader, module)
+    finally:
+        sys.settrace(trace)
+
+
+def _list_texts(values: list[Any]) -> Iterator[str]:
+    """Yield the texts and the paths among some values, and in their containers."""
+    for value in values:
+        items = [value]
+        # Types are tested with `type`, because `isinstance` runs the code of proxies.
+        with suppress(RuntimeError):  # another thread has changed it
+            if type(value) in (dict, list, tuple):
+                items = list(islice(value.values() if type(value) is dict else value, _MAX_ITEMS))
+        for item in items:
+            if issubclass(type(item), str | PurePath):
+                with suppress(AttributeError):  # a path that is still being constructed
+                    yield os.fspath(item)
+
+
+def _to_absolute(name: Any) -> str:
+    path = os.path.abspath(os.fsdecode(name))  # noqa: PTH100 - it also removes `..`
+    return path[1:] if path.startswith("//") else path
+
+
+def _is_import_lookup() -> bool:
+    return sys._getframe(2).f_code.co_filename.startswith("<frozen importlib")

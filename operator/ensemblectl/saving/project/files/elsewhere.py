@@ -1,0 +1,157 @@
+"""Derives what a project needs outside of its folder: files by their paths, its own packages, and caches of models."""
+
+from __future__ import annotations
+
+import os
+import site
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import filterfalse
+from pathlib import Path
+
+from ensemblectl.saving.packing.user_code import is_own_file
+from ensemblectl.saving.project.files.access import Accesses
+from ensemblectl.saving.project.files.rules import is_credential
+
+_MACHINE_FOLDERS = ("/dev", "/proc", "/sys", "/run", "/var/run", "/etc/ssl", "/etc/pki")
+"""Their files describe the machine, so the server has its own."""
+_MACHINE_FILES = frozenset(("hostname", "hosts", "localtime", "os-release", "passwd", "resolv.conf", "timezone"))
+_SYSTEM_FOLDERS = ("/bin", "/etc", "/lib", "/lib64", "/sbin", "/System", "/Library", "/private/etc", "/var/lib")
+_PREFIX_FOLDERS = ("bin", "etc", "include", "lib", "lib64", "share")
+"""A file in these comes along only if the project's own code has named it."""
+_SHARED_FOLDERS = ("/home", "/Users", "/mnt", "/media", "/opt", "/srv", "/usr", "/usr/local", "/var", "/var/log")
+_INSTALLED_PARTS = frozenset(("site-packages", "dist-packages", "__pycache__"))
+HUB_REPOSITORY_PREFIX = "models--"
+
+
+@dataclass
+class Elsewhere:
+    """The paths outside of the project's folder."""
+
+    files: set[Path] = field(default_factory=set)
+    folders: set[Path] = field(default_factory=set)
+    """Those that the code has named and used, in which it may later open other files too."""
+    whole_folders: set[Path] = field(default_factory=set)
+    """Packages, and models that consist of several files."""
+    written_folders: set[Path] = field(default_factory=set)
+    """Those in which the code writes."""
+
+
+def find_elsewhere(
+    root: Path, accesses: Accesses, packages: Collection[Path], ignored: Collection[Path], started_ns: int
+) -> Elsewhere:
+    """Return what the project needs beside `root`.
+
+    Args:
+        packages: The user's own top-level modules and packages that it has imported.
+        ignored: The files that clients will send.
+        started_ns: When the survey has started. A later file among the temporary ones is the code's own.
+    """
+    scope = _Scope(root, accesses, ignored, started_ns)
+    read = set(filter(scope.contains, accesses.list_inputs()))
+    named = set(filter(scope.contains, map(Path, accesses.named - accesses.written)))
+    listed = set(filter(scope.contains, map(Path, accesses.listed)))
+
+    candidates = filter(scope.contains, filter(Path.is_file, (*read, *named, *packages)))
+    elsewhere = Elsewhere(files=set(filterfalse(_is_foreign_credential, candidates)))
+    whole = {*read, *packages, *_list_hub_repositories(accesses), *_list_torch_hub_repositories(elsewhere.files)}
+    elsewhere.whole_folders = set(filter(scope.is_specific_folder, whole))
+
+    parents = {parent for path in elsewhere.files for parent in path.parents}
+    searched = listed.intersection(path.parent for path in read)
+    elsewhere.folders = set(filter(scope.is_specific_folder, (named & (parents | listed)) | searched))
+    for path in map(Path, accesses.written):
+        if scope.contains(path) and not path.is_relative_to(_get_temporary_folder()):
+            elsewhere.written_folders.add(path.parent)
+    return elsewhere
+
+
+def _get_temporary_folder() -> Path:
+    return Path(tempfile.gettempdir())
+
+
+def _is_foreign_credential(path: Path) -> bool:
+    """A `.env` above the project may hold its settings too. Any other is that of a library, such as `~/.netrc`."""
+    return is_credential(Path(*path.parts[-3:])) and not path.name.startswith(".env")
+
+
+class _Scope:
+    """Decides which paths may come along."""
+
+    def __init__(self, root: Path, accesses: Accesses, ignored: Collection[Path], started_ns: int) -> None:
+        self._root = root
+        self._named = set(map(Path, accesses.named))
+        self._ignored = set(ignored)
+        self._started_ns = started_ns
+        self._stdlib = Path(sysconfig.get_path("stdlib"))
+        prefixes = {sys.prefix, sys.base_prefix, "/usr", "/usr/local"}
+        self._system = [
+            *map(Path, _SYSTEM_FOLDERS),
+            *(Path(each, name) for each in prefixes for name in _PREFIX_FOLDERS),
+        ]
+        home = Path.home()
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
+        self._shared = {*map(Path, _SHARED_FOLDERS), *map(Path, prefixes), *self._system, cache}
+        for folder in (root, home, _get_temporary_folder(), Path(site.getuserbase())):
+            self._shared.update((folder, *folder.parents))
+
+    def contains(self, path: Path) -> bool:
+        """Return whether a path is outside of the project, and the server would lack it."""
+        is_installed = not _INSTALLED_PARTS.isdisjoint(path.parts) or path.is_relative_to(self._stdlib)
+        is_of_machine = any(map(path.is_relative_to, _MACHINE_FOLDERS))
+        is_of_machine |= path.parent == Path("/etc") and path.name in _MACHINE_FILES
+        if is_installed or is_of_machine or is_own_file(path) or path in self._ignored:
+            return False
+        if path.is_relative_to(self._root) or self._is_temporary(path):
+            return False
+        if not any(map(path.is_relative_to, self._system)):
+            return True
+        is_program = os.access(path, os.X_OK) and path.is_file()
+        return not is_program and any(each in self._named - self._shared for each in (path, *path.parents))
+
+    def _is_temporary(self, path: Path) -> bool:
+        folder = _get_temporary_folder()
+        if folder not in path.parents:
+            return False
+        first = folder / path.relative_to(folder).parts[0]
+        with suppress(OSError):
+            is_new = path.stat().st_ctime_ns >= self._started_ns
+            return is_new and (first == path or first.name.startswith("tmp")) and not self._root.is_relative_to(first)
+        return True
+
+    def is_specific_folder(self, path: Path) -> bool:
+        """Return whether a folder holds nothing but what belongs together, unlike a home folder."""
+        return path not in self._shared and self.contains(path) and path.is_dir()
+
+
+def _list_hub_repositories(accesses: Accesses) -> Iterator[Path]:
+    """Yield the revisions in a cache of Hugging Face. The folder `blobs` has only what they link to."""
+    for path in map(Path, accesses.read | accesses.passed | accesses.named):
+        for parent in path.parents:
+            if parent.name.startswith(HUB_REPOSITORY_PREFIX):
+                yield from list_hub_folders(parent)
+
+
+def list_hub_folders(repository: Path) -> list[Path]:
+    """Return the folders that a cached repository needs offline, without the revisions that no reference names."""
+    revisions = [path.read_text().strip() for path in (repository / "refs").rglob("*") if path.is_file()]
+    snapshots = [repository / "snapshots" / revision for revision in revisions] or [repository / "snapshots"]
+    return [path for path in (repository / "refs", repository / ".no_exist", *snapshots) if path.is_dir()]
+
+
+def _list_torch_hub_repositories(files: Collection[Path]) -> Iterator[Path]:
+    return (path.parent for path in files if path.name == "hubconf.py")
+
+
+def list_named_repositories(texts: Collection[str]) -> Iterator[Path]:
+    """Yield the folders of the cached models that the code names, because a later record may load one."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    home = Path(os.environ.get("HF_HOME") or cache / "huggingface")
+    for repository in Path(os.environ.get("HF_HUB_CACHE") or home / "hub").glob(f"{HUB_REPOSITORY_PREFIX}*"):
+        name = repository.name.removeprefix(HUB_REPOSITORY_PREFIX).replace("--", "/")
+        if any(name in text for text in texts):
+            yield from list_hub_folders(repository)

@@ -1,0 +1,64 @@
+"""Describes for the report what is stored of a project, and what is not. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from ensemblectl.messages import format_names
+from ensemblectl.saving.project.files.environment import Variables
+from ensemblectl.saving.project.files.rules import Reason
+from ensemblectl.saving.project.files.selection import Selection
+
+_MAX_NAMED_FILES = 3
+"""Of one folder."""
+
+
+def describe_selection(selection: Selection, root: Path, elsewhere: Collection[Path]) -> list[str]:
+    """Return the lines of the report. `elsewhere` are the stored folders and single files outside of `root`."""
+    size = sum(selection.stored.values()) / 2**20
+    lines = [f"stored {len(selection.stored):,} files of the project ({size:,.1f} MiB)"]
+    if elsewhere:
+        lines.append(f"stored from elsewhere: {format_names(sorted(map(str, elsewhere)))}")
+    for reason in Reason:
+        names = list(_list_names(selection, reason, root))
+        if names:
+            lines.append(f"left out, {reason}: {format_names(names)}")
+    return lines
+
+
+def _list_names(selection: Selection, reason: Reason, root: Path) -> Iterator[str]:
+    folders = [path for path, own in selection.left_out_folders.items() if own is reason]
+    names = ["__pycache__" if path.name == "__pycache__" else _shorten(path, root) for path in sorted(folders)]
+    yield from (f"{name}/" for name in dict.fromkeys(names))
+
+    files = sorted(path for path, own in selection.left_out.items() if own is reason)
+    counts = Counter(path.parent for path in files)
+    yield from (_shorten(path, root) for path in files if counts[path.parent] <= _MAX_NAMED_FILES)
+    for folder, count in counts.items():
+        if count > _MAX_NAMED_FILES:
+            yield f"{count:,} files in {_shorten(folder, root)}/"
+
+
+def list_warnings(
+    selection: Selection, root: Path, redacted: Mapping[Path, Sequence[str]], variables: Variables
+) -> Iterator[str]:
+    """Yield a warning for each file and variable that is stored without its secrets, and for each idle pattern."""
+    for path, names in redacted.items():
+        name = _shorten(path, root)
+        yield (
+            f"{name}: stored without what may be secret ({format_names(names)}); set such values in "
+            f"the server's environment, or store the file as it is with --include {name}"
+        )
+    if variables.withheld:
+        yield (
+            f"{format_names(variables.withheld)}: your code reads this from the environment, and it may be secret, so "
+            "it is not stored; in a cluster, set it in `placement.env`"
+        )
+    for pattern in selection.unmatched:
+        yield f"the pattern '{pattern}' matches no file of the project"
+
+
+def _shorten(path: Path, root: Path) -> str:
+    return str(path.relative_to(root) if path.is_relative_to(root) else path)

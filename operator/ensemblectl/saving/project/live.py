@@ -1,0 +1,40 @@
+"""Decides whether a live function is better saved from its source."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ensemblectl.messages import format_names
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.arguments import Arguments
+from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.observing.predict.tracing import ProgramCopy
+from ensemblectl.saving.packing.capture.findings import collect_captures
+from ensemblectl.saving.packing.capture.outside import record_opened_files
+from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.saving.running.prober import silence_output
+
+_TRIED_RECORDS = 4
+
+
+def find_pickling_obstacle(arguments: Arguments) -> str | None:
+    """Return why a pickle cannot hold all that the function needs, or None.
+
+    The copy's caches are empty, so it also opens the files that the live function has read earlier.
+    """
+    definition = arguments.definition
+    assert definition.combine is not None
+    plain = PlainEnsemble(definition)
+    with collect_captures() as captures, silence_output():
+        try:
+            program = ProgramCopy(definition.combine, definition.models, widens_halves=False)
+        except Exception as error:  # loading runs the methods of the user's objects
+            return str(error).removeprefix("function 'predict': ").partition("; ")[0]
+        try:
+            with record_opened_files(captures.paths):
+                for row in range(min(_TRIED_RECORDS, len(arguments.sample.records))):
+                    compute_results(plain, program.call, arguments.sample.take([row]))
+        except SaveError as error:
+            return f"from its pickle, {error}"
+    files = captures.list_files(arguments.sample.records)
+    return f"it opens {format_names(Path(file).name for file in files)}" if files else None

@@ -1,0 +1,71 @@
+"""What the caller's process and the processes that import a project send each other, as pickles."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.functions.project.index import Entry
+from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.project.files.access import Accesses
+from ensemblectl.saving.reading.records.file_records import FileArguments
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of `save`. All paths are absolute."""
+
+    destination: Path
+    root: Path
+    """The project's folder."""
+    entry: Entry
+    data: Any
+    file_arguments: FileArguments = field(default_factory=FileArguments)
+    data_files: Sequence[Path] = ()
+    """Those from which `data` was read."""
+    sent_files: Sequence[Path] = ()
+    """Those within its records."""
+    members: Sequence[str] = ()
+    """Patterns that narrow the choice of the members."""
+    include: Sequence[str] = ()
+    exclude: Sequence[str] = ()
+    batched: bool = False
+    verify: bool = True
+    explain: bool = False
+    manifest: Mapping[str, Any] | None = None
+
+
+@dataclass(frozen=True)
+class Survey:
+    """What a project has done in its own folder."""
+
+    entry: Entry
+    """That of the request, with the folders from which the user's own packages came."""
+    reference: Reference
+    file_arguments: FileArguments
+    """Those that the function has accepted."""
+    accesses: Accesses
+    sources: Sequence[Path]
+    """The files of the user's modules."""
+    packages: Sequence[Path]
+    """The top-level ones of those: a file, or the folder of a package."""
+    modules: frozenset[str]
+    """The installed modules that its code or its pickles name."""
+    started_ns: int
+
+
+@dataclass(frozen=True)
+class BuildRequest:
+    """A stored project, from which the folder is to be written."""
+
+    request: Request
+    survey: Survey
+    files: Mapping[str, Path]
+    """By role."""
+    digests: Mapping[str, str]
+    originals: Sequence[Path]
+    """See `ProjectFiles.originals`."""
+    obstacle: str | None = None
+    """Set if no model is to become a member."""

@@ -1,0 +1,150 @@
+"""Observes which models a project calls. A trace function sees each call, whenever and however its model was loaded."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from ensemble_runtime.config.base import MAX_MEMBERS
+from ensemble_runtime.functions.layout import ModelIdentity
+from ensemble_runtime.functions.predict.methods import ROUTED_METHODS
+from ensemble_runtime.functions.predict.recognition import find_class
+from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
+from ensemble_runtime.functions.project.loading import list_project_modules
+from ensemblectl.saving.packing.user_code import is_user_module, is_user_source
+from ensemblectl.saving.project.models.naming import name_models
+
+_TORCH_FUNCTIONS = ("_wrapped_call_impl", "forward")
+_TABULAR_METHODS = ("predict", "predict_proba", "decision_function")
+_FUNCTIONS = frozenset((*ROUTED_METHODS, *_TORCH_FUNCTIONS))
+_TABULAR_LIBRARIES = frozenset(("catboost", "lightgbm", "sklearn", "xgboost"))
+_TORCH_CONTAINERS = ("Sequential", "RecursiveScriptModule", "TopLevelTracedModule")
+
+
+@dataclass
+class FoundModel:
+    """A model that the sample has called."""
+
+    model: Any
+    """Its latest instance."""
+    identity: ModelIdentity
+    variable: str | None
+    """The local variable that has held it in its first call."""
+    obstacle: str | None = None
+    """Why it cannot be a member."""
+
+
+class ModelFinder:
+    """Finds the outermost models. The steps of a pipeline and the layers of a network are parts of those."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self._found: dict[object, FoundModel] = {}
+        self._is_closed = False
+        self._seen: dict[int, weakref.ref[Any]] = {}
+        self._running: dict[int, type] = {}
+        """By thread, the class of the model that it is calling."""
+
+    def count_models(self) -> int:
+        """Return the number of different models so far."""
+        return len(self._found)
+
+    @contextmanager
+    def observe(self) -> Iterator[None]:
+        """Observe the block, and the threads that it starts."""
+        threading.settrace(self._trace_call)
+        sys.settrace(self._trace_call)
+        try:
+            yield
+        finally:
+            sys.settrace(None)
+            threading.settrace(None)
+
+    def list_models(self, entry_module: str) -> dict[str, FoundModel]:
+        """Return the models by their names, in the order of those."""
+        found = list(self._found.values())
+        self._is_closed = True  # the threads of a pool keep their trace function
+        for model in found:
+            model.obstacle = model.obstacle or self._find_obstacle(model)
+        for model in [model for model in found if model.obstacle is None][MAX_MEMBERS:]:
+            model.obstacle = f"an ensemble has at most {MAX_MEMBERS} members"
+        modules = sorted(list_project_modules(self.root), key=lambda module: module.__name__ != entry_module)
+        names = name_models([(model.model, model.variable) for model in found], modules)
+        return dict(sorted(zip(names, found, strict=True), key=lambda pair: pair[0]))
+
+    def _find_obstacle(self, found: FoundModel) -> str | None:
+        identity = found.identity
+        if find_class(identity.module, identity.class_name) is not type(found.model):
+            return "its class has no importable name"
+        if compute_fingerprint(found.model, str(self.root)) != identity.fingerprint:
+            return "the function changes its weights or its settings"
+        return None
+
+    def _trace_call(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any] | None:
+        code = frame.f_code
+        if code.co_name not in _FUNCTIONS or not code.co_argcount or threading.get_ident() in self._running:
+            return None
+        model = frame.f_locals.get(code.co_varnames[0])
+        if not _is_model(model, code.co_name) or self._is_part_of_running_model(model, frame):
+            return None
+        self._running[threading.get_ident()] = type(model)
+        if id(model) not in self._seen and not self._is_closed:
+            self._add(model, frame)
+        frame.f_trace_lines = False
+        return self._trace_return
+
+    def _trace_return(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any]:
+        if event == "return":
+            del self._running[threading.get_ident()]
+        return self._trace_return
+
+    def _is_part_of_running_model(self, model: Any, frame: FrameType) -> bool:
+        """A forest calls its trees in threads of its own, in which no code of the user runs."""
+        has_other_class = any(owner is not type(model) for owner in list(self._running.values()))
+        return has_other_class and _find_user_frame(frame) is None
+
+    def _add(self, model: Any, frame: FrameType) -> None:
+        key = id(model)
+        self._seen[key] = weakref.ref(model, lambda _: self._seen.pop(key, None))
+        owner = type(model)
+        fingerprint = compute_fingerprint(model, str(self.root))
+        identity = ModelIdentity(module=owner.__module__, class_name=owner.__qualname__, fingerprint=fingerprint or "")
+        known = self._found.get(identity)
+        if known is not None:
+            known.model = model
+            known.obstacle = known.obstacle or "the code loads it more than once; keep it in a variable or a cache"
+            return
+        caller = _find_user_frame(frame)
+        variables = {} if caller is None else caller.f_locals
+        holders = {name for name, value in variables.items() if value is model}
+        variable = min(holders - {"self"}, default=None)
+        obstacle = "it has no digest, because it cannot be pickled" if fingerprint is None else None
+        self._found[identity] = FoundModel(model, identity, variable, obstacle)
+
+
+def _find_user_frame(frame: FrameType) -> FrameType | None:
+    caller = frame.f_back
+    while caller is not None and not is_user_source(caller.f_code.co_filename):
+        caller = caller.f_back
+    return caller
+
+
+def _is_model(value: Any, function: str) -> bool:
+    """Return whether a call is that of a model for which engines exist."""
+    owner = type(value)
+    libraries = {base.__module__.partition(".")[0] for base in owner.__mro__}
+    for name in libraries & {"keras", "tf_keras"}:
+        return isinstance(value, sys.modules[name].Model) and function not in _TORCH_FUNCTIONS
+    if "torch" in libraries and isinstance(value, sys.modules["torch"].nn.Module):
+        is_layer_or_wrapper = owner.__module__.startswith("torch.") and owner.__name__ not in _TORCH_CONTAINERS
+        return function in _TORCH_FUNCTIONS and not is_layer_or_wrapper and next(value.parameters(), None) is not None
+    # The user's own estimator is code around the models that it holds.
+    is_of_library = bool(libraries & _TABULAR_LIBRARIES) and not is_user_module(sys.modules.get(owner.__module__))
+    return is_of_library and function in _TABULAR_METHODS and hasattr(owner, "predict")

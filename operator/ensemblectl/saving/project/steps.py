@@ -1,0 +1,106 @@
+"""Leads through the steps that save a project, in the caller's process."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
+from ensemble_runtime.errors import EnsembleError
+from ensemblectl.saving.checking.succession import read_spec
+from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError
+from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.results import compare_results
+from ensemblectl.saving.observing.predict.varying import find_varying_keys
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.build import build_project
+from ensemblectl.saving.project.messages import BuildRequest, Request, Survey
+from ensemblectl.saving.project.processes import run_step
+from ensemblectl.saving.project.storing import ProjectFiles, store_project
+from ensemblectl.saving.project.survey import survey_project
+from ensemblectl.saving.report import SaveReport
+from ensemblectl.saving.writing.folder import DRAFT_PREFIX
+from ensemblectl.saving.writing.settings.argument import read_argument
+
+_CAUSE_CHARACTERS = 200
+
+
+def save_project(request: Request, live: Reference | None = None) -> SaveReport:
+    """Save a project. `live` has the results of its function in this process, which are then the reference.
+
+    Raises:
+        EnsembleError: The project fails, or the stored one gives other results. The folder is unchanged.
+    """
+    _check_request(request)
+    survey = run_step(survey_project, request)
+    if live is not None:
+        survey = _adopt_reference(survey, live)
+    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as staging:
+        files = store_project(request, survey, Path(staging, "project.zip"), _count_large_files(request.destination))
+        build = BuildRequest(request, survey, files.stored.files, files.stored.digests, files.originals)
+        try:
+            report = _build(build)
+        except EnsembleError as error:
+            error.args = ("\n".join([str(error), *_list_hints(files)]),)
+            raise
+    warnings = [*survey.file_arguments.describe_guesses(), *files.warnings, *report.warnings]
+    return replace(report, project=files.lines, warnings=warnings)
+
+
+def _check_request(request: Request) -> None:
+    if sys.platform == "win32":
+        raise SaveError("a project cannot be saved on Windows; run `save` in WSL or in a container")
+    if not request.root.is_dir():
+        raise SaveError(f"--project: there is no folder {request.root}")
+    if Path.home().resolve().is_relative_to(request.root):
+        raise SaveError(f"the project's folder would be all of {request.root}; move the project into one of its own")
+    if request.root.is_relative_to(request.destination.resolve()):
+        raise SaveError(f"{request.destination} holds the project itself; save into a new folder, such as `ensemble`")
+    read_argument(request.manifest)
+
+
+def _adopt_reference(survey: Survey, live: Reference) -> Survey:
+    pairs = list(zip(live.results, survey.reference.results, strict=False))
+    reference = replace(live, results=live.results[: len(pairs)]).add_varying(survey.reference.varying)
+    for expected, result in pairs:
+        reference = reference.add_varying(find_varying_keys(expected, result))
+    expected_results = [expected.mask(reference.varying) for expected, _ in pairs]
+    imported_results = [result.mask(reference.varying) for _, result in pairs]
+    if compare_results(expected_results, imported_results, tolerances.FP32)[0]:
+        raise ReproductionError("a new import gives other results than the live function")
+    return replace(survey, reference=reference.without_objects())
+
+
+def _count_large_files(folder: Path) -> int | None:
+    spec = read_spec(folder)
+    if spec is None or not spec.transforms:
+        return None
+    roles = set(spec.transforms[0].files or ())
+    return len(roles.intersection(LARGE_FILE_ROLES)) if PROJECT_ROLE in roles else None
+
+
+def _build(build: BuildRequest) -> SaveReport:
+    """Write the folder with members, or else without any, because an exporter may fail in any way."""
+    destination = build.request.destination
+    drafts = set(destination.glob(f"{DRAFT_PREFIX}*"))
+    try:
+        return run_step(build_project, build)
+    except (ReproductionError, DependenceError):
+        raise
+    except EnsembleError as error:
+        cause = " ".join(str(error).split())
+        obstacle = f"`save` has failed with members: {cause[:_CAUSE_CHARACTERS]}"
+    finally:
+        for draft in set(destination.glob(f"{DRAFT_PREFIX}*")) - drafts:  # a crash leaves one behind
+            shutil.rmtree(draft, ignore_errors=True)
+    Progress().show("trying again without members", is_slow=True)
+    return run_step(build_project, replace(build, obstacle=obstacle))
+
+
+def _list_hints(files: ProjectFiles) -> list[str]:
+    """A missing file or value is the usual cause of a failure."""
+    return [*files.lines[1:], *(f"warning: {warning}" for warning in files.warnings)]

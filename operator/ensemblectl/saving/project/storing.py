@@ -1,0 +1,92 @@
+"""Stores the project that a survey has observed."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ensemble_runtime.functions.project.index import ProjectIndex
+from ensemblectl.saving.packing.distributions.installed import read_installation
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.files import summary
+from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
+from ensemblectl.saving.project.files.elsewhere import Elsewhere, find_elsewhere, list_named_repositories
+from ensemblectl.saving.project.files.environment import list_secrets, select_variables
+from ensemblectl.saving.project.files.selection import Patterns, Usage, select_files
+from ensemblectl.saving.project.files.texts import read_text, redact_texts
+from ensemblectl.saving.project.messages import Request, Survey
+
+
+@dataclass(frozen=True)
+class ProjectFiles:
+    """A stored project, and what the report says about it."""
+
+    stored: StoredProject
+    originals: Sequence[Path]
+    """The folders and single files that the copy replaces, and that the check must therefore lack."""
+    lines: Sequence[str]
+    warnings: Sequence[str]
+
+
+def store_project(request: Request, survey: Survey, archive: Path, earlier_large_files: int | None) -> ProjectFiles:
+    """Write the archive of a project.
+
+    Raises:
+        SaveError: It has too many files.
+    """
+    root = request.root
+    accesses = survey.accesses
+    patterns = Patterns(root, request.include, request.exclude)
+    read = {*accesses.list_inputs(), *survey.sources}.difference(request.sent_files)
+    elsewhere = find_elsewhere(root, accesses, survey.packages, request.sent_files, survey.started_ns)
+    own_files = [path for path in read if root in path.parents]
+    sources = list(filter(None, map(read_text, own_files)))
+    elsewhere.whole_folders.update(list_named_repositories(sources))
+    usage = Usage(read, set(map(Path, accesses.written)), {*request.sent_files, *request.data_files})
+    selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
+    texts = redact_texts(selection, patterns, usage, list_secrets(os.environ))
+
+    outside = _list_outermost(path for path in (*selection.listings, *selection.stored) if root not in path.parents)
+    outside = [path for path in outside if path != root]
+    output_folders = {path for path in elsewhere.written_folders if not selection.listings[path]}
+    stored_outside = sorted(set(outside) - output_folders)
+    variables = select_variables(
+        os.environ, accesses.variables, [root, *stored_outside, *elsewhere.whole_folders], Path.home()
+    )
+    index = ProjectIndex(
+        entry=survey.entry,
+        files=(),
+        relocated=_list_relocated([root, *outside], accesses.named, elsewhere),
+        locations=variables.locations,
+        variables=variables.defaults,
+    )
+    writer = ArchiveWriter(selection, texts.contents | dict(_list_metadata(survey.packages)), earlier_large_files)
+    stored = writer.write(index, archive, Progress())
+    lines = summary.describe_selection(selection, root, stored_outside)
+    warnings = list(summary.list_warnings(selection, root, texts.redacted, variables))
+    return ProjectFiles(stored, [root, *stored_outside], lines, warnings)
+
+
+def _list_outermost(paths: Iterator[Path]) -> list[Path]:
+    candidates = set(paths)
+    return sorted(path for path in candidates if candidates.isdisjoint(path.parents))
+
+
+def _list_relocated(roots: Sequence[Path], named: Collection[str], elsewhere: Elsewhere) -> tuple[str, ...]:
+    """Return the stored paths, and the folders above them from which the code has built a path."""
+    parents = {parent for root in roots for parent in root.parents}.intersection(map(Path, named))
+    return tuple(sorted(map(str, {*roots, *parents, *elsewhere.written_folders} - {Path("/")})))
+
+
+def _list_metadata(packages: Collection[Path]) -> Iterator[tuple[Path, bytes]]:
+    """Yield the metadata of each editable package, which may read its own version."""
+    installation = read_installation()
+    for path in packages:
+        for name in installation.find_packages([path.stem]):
+            package = installation.packages[name]
+            text = package.distribution.read_text("METADATA")
+            if text is not None and package.project is not None and path.is_relative_to(package.project):
+                folder = f"{name.replace('-', '_')}-{package.distribution.version}.dist-info"
+                yield path.parent / folder / "METADATA", text.encode()

@@ -1,0 +1,163 @@
+"""Imports a project in its own folder, and runs the sample. It is a step of `processes`."""
+
+from __future__ import annotations
+
+import ast
+import sys
+import time
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.functions.project.entry import EntryError, call_project, import_entry
+from ensemble_runtime.functions.project.index import Entry
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.arguments import Arguments, read_arguments
+from ensemblectl.saving.observing.predict.reference import run_reference
+from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.packing.distributions.installed import read_installation
+from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
+from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.files.access import AccessRecorder
+from ensemblectl.saving.project.messages import Request, Survey
+from ensemblectl.saving.reading.records.file_records import FileArguments
+from ensemblectl.saving.running.plain import PlainEnsemble
+
+_REPETITION_SECONDS = 2.0
+"""`build` repeats all records anyway."""
+
+
+def survey_project(request: Request) -> Survey:
+    """Return the results of a project's function, and all that it has used.
+
+    Raises:
+        SaveError: The project cannot be imported, or its function fails or is random.
+    """
+    started_ns = time.time_ns()
+    initial_paths = list(sys.path)
+    progress = Progress()
+    recorder = AccessRecorder()
+    progress.show(f"importing {request.entry}", is_slow=True)
+    with recorder.record():
+        _import(request.entry)
+    file_arguments, arguments = _choose_file_arguments(request, recorder)
+    try:
+        with recorder.record():
+            reference = run_reference(arguments.definition, arguments.sample, progress, _REPETITION_SECONDS)
+    except SaveError as error:
+        raise SaveError(f"{error}{_locate(error.__cause__)}") from error
+
+    modules = _list_user_modules()
+    sources = [Path(vars(module)["__file__"]).absolute() for module in modules]
+    packages = sorted(set(map(_find_package, modules)))
+    named = {*recorder.accesses.modules, *(name for path in sources for name in _list_imports(path))}
+    import_paths = (*request.entry.import_paths, *_list_import_paths(packages, initial_paths))
+    return Survey(
+        entry=request.entry.model_copy(update={"import_paths": tuple(dict.fromkeys(import_paths))}),
+        reference=reference.without_objects(),
+        file_arguments=file_arguments,
+        accesses=recorder.accesses,
+        sources=sources,
+        packages=packages,
+        modules=frozenset(select_installed(named) - _list_local_names(named, request.entry)),
+        started_ns=started_ns,
+    )
+
+
+def read_project_arguments(request: Request, file_arguments: FileArguments, members: dict[str, object]) -> Arguments:
+    """Return the arguments of `save` for the project that this process has imported."""
+    return read_arguments(
+        members, None, request.data, predict=file_arguments.wrap(call_project), batched=request.batched
+    )
+
+
+def _import(entry: Entry) -> None:
+    try:
+        import_entry(entry)
+    except EntryError as error:
+        raise SaveError(f"predict: {error}") from error
+    except SystemExit as error:
+        remedy = 'give its arguments defaults, or move that code below `if __name__ == "__main__":`'
+        raise SaveError(f"importing {entry.module} has exited with {error.code!r}{_locate(error)}; {remedy}") from error
+    except Exception as error:  # the user's code may raise anything
+        lacks_entry = isinstance(error, ModuleNotFoundError) and f"{entry.module}.".startswith(f"{error.name}.")
+        if lacks_entry:
+            remedy = "run `save` in the project's folder, or name the file, as in src/infer.py:predict"
+            raise SaveError(f"predict: {entry.working_folder} has no module {entry.module}; {remedy}") from error
+        raise SaveError(f"importing {entry.module} fails: {summarize_error(error)}{_locate(error)}") from error
+
+
+def _locate(error: BaseException | None) -> str:
+    """Name the last line of the user's code in a traceback, which does not leave this process."""
+    frames = traceback.extract_tb(error.__traceback__) if error is not None else []
+    own = [frame for frame in frames if is_user_source(frame.filename)]
+    return f" (in {Path(own[-1].filename).name}, line {own[-1].lineno})" if own else ""
+
+
+def _choose_file_arguments(request: Request, recorder: AccessRecorder) -> tuple[FileArguments, Arguments]:
+    """Return the first form in which the function accepts a file, or else the usual one, whose error is then shown."""
+    candidates = request.file_arguments.list_candidates()
+    has_choice = len(candidates) > 1
+    for candidate in candidates if has_choice else ():
+        arguments = read_project_arguments(request, candidate, {})
+        assert arguments.definition.combine is not None
+        with suppress(SaveError), recorder.record():
+            plain = PlainEnsemble(arguments.definition)
+            compute_results(plain, arguments.definition.combine, arguments.sample.take([0]))
+            return candidate, arguments
+    return candidates[0], read_project_arguments(request, candidates[0], {})
+
+
+def _list_user_modules() -> list[ModuleType]:
+    modules = []
+    for module in filter(is_user_module, list(sys.modules.values())):
+        file = vars(module).get("__file__")
+        if isinstance(file, str) and is_user_source(file):
+            modules.append(module)
+    return modules
+
+
+def _find_package(module: ModuleType) -> Path:
+    """Return the top-level package of a module, or its own file."""
+    path = Path(vars(module)["__file__"]).absolute()
+    own_path = path.parent if path.stem == "__init__" else path
+    top = str(vars(module)["__name__"]).partition(".")[0]
+    depth = str(vars(module)["__name__"]).count(".")
+    candidates = [own_path, *own_path.parents][depth : depth + 1]
+    return next((each for each in candidates if each.stem == top), own_path)
+
+
+def _list_import_paths(packages: Sequence[Path], initial_paths: Sequence[str]) -> list[str]:
+    """Return the folders of PYTHONPATH and of editable packages. The project adds any other by itself."""
+    parents = {package.parent for package in packages}
+    folders = [path for path in map(Path, initial_paths) if path.absolute() in parents]
+    installation = read_installation()
+    for package in packages:
+        projects = [installation.packages[name].project for name in installation.find_packages([package.stem])]
+        if any(project is not None and package.is_relative_to(project) for project in projects):
+            folders.append(package.parent)
+    return [str(folder.resolve()) for folder in folders]
+
+
+def _list_imports(path: Path) -> Iterator[str]:
+    """Yield the modules that a file imports, also within its functions, which a later record may run."""
+    with suppress(OSError, SyntaxError, ValueError):
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
+                yield node.module
+
+
+def _list_local_names(modules: set[str], entry: Entry) -> set[str]:
+    """Return those that are the project's own, although it has not imported them yet."""
+    local = set()
+    for name in modules:
+        package = name.partition(".")[0]
+        sources = [Path(folder, package) for folder in entry.import_paths]
+        if any(path.with_suffix(".py").is_file() or (path / "__init__.py").is_file() for path in sources):
+            local.add(name)
+    return local

@@ -1,0 +1,28 @@
+"""What the later steps need to know about a project that this process has imported; see `saving.project`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ensemble_runtime.functions.layout import ModelIdentity
+from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
+
+
+@dataclass(frozen=True)
+class ImportedProject:
+    """A stored project, whose models are not pickled."""
+
+    files: Mapping[str, Path]
+    """Those of the transform, by role."""
+    digests: Mapping[str, str]
+    """Those that the index has for the large files, by role."""
+    identities: Mapping[str, ModelIdentity]
+    modules: Collection[str]
+    """The installed modules that it names."""
+    results: Sequence[Result]
+    """The reference for each record of the sample."""
+    varying: VaryingKeys
+    reason: str
+    """Why no call is planned, if it has no members."""

@@ -1,0 +1,127 @@
+"""A model is recognized by its class and weights, named after its variable, and converted within a time limit."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import pickle
+import time
+import weakref
+from contextlib import ExitStack
+from functools import lru_cache
+from types import ModuleType, SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from sklearn.ensemble import RandomForestRegressor
+
+from ensemble_runtime.functions.layout import ModelIdentity
+from ensemble_runtime.functions.predict import recognition
+from ensemble_runtime.functions.predict.methods import route_method
+from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
+from ensemblectl.saving.errors import UnconvertedError
+from ensemblectl.saving.project.models.discovery import ModelFinder
+from ensemblectl.saving.project.models.naming import name_models
+from ensemblectl.saving.reading.definition import read_models
+from ensemblectl.saving.writers.stored import UnsuitableError
+from ensemblectl.saving.writing import conversion
+
+
+def make_network(seed=0, width=2):
+    torch.manual_seed(seed)
+    return torch.nn.Sequential(torch.nn.Linear(2, width), torch.nn.LeakyReLU())
+
+
+def fit_forest(seed=0, **options):
+    return RandomForestRegressor(3, random_state=seed, **options).fit(np.eye(4), np.arange(4))
+
+
+def test_fingerprint_follows_weights_and_settings_but_not_the_process():
+    for make in (make_network, fit_forest):
+        fingerprints = [
+            compute_fingerprint(model, "/copy") for model in (make(), pickle.loads(pickle.dumps(make())), make(1))
+        ]
+        assert None not in fingerprints
+        assert fingerprints[0] == fingerprints[1] != fingerprints[2]
+
+    network, moved, changed = make_network(), make_network().eval(), make_network()
+    network.source, moved.source, changed.source = "/copy/a.pt", "/other/a.pt", "/copy/a.pt"
+    changed[1].negative_slope = 0.5
+    assert compute_fingerprint(network, "/copy") == compute_fingerprint(moved, "/other")
+    assert compute_fingerprint(network, "/copy") != compute_fingerprint(changed, "/copy")
+
+
+def test_only_an_equal_instance_is_routed_and_an_unloaded_one_is_freed(monkeypatch):
+    class Model:
+        def __init__(self, weight):
+            self.weight = weight
+
+        def predict(self):
+            return "own"
+
+    monkeypatch.setattr(recognition, "find_class", lambda *_: Model)
+    monkeypatch.setattr(recognition, "compute_fingerprint", lambda model, _: str(model.weight))
+
+    def attach(name, model):
+        undoing = ExitStack()
+        undoing.callback(route_method(model, "predict", lambda *_, kept=model: name))
+        return undoing
+
+    early = Model(0)
+    identities = {"fold": ModelIdentity(module="m", class_name="Model", fingerprint="1")}
+    recognition.Recognizer(identities, {"fold": {"predict"}}, "/copy", attach).attach_loaded_models()
+    early.weight = 1  # as `load_state_dict` does after the import
+    assert (early.predict(), Model(2).predict()) == ("fold", "own")
+
+    reference = weakref.ref(early)
+    del early
+    assert Model(1).predict() == "fold"
+    gc.collect()
+    assert reference() is None
+
+
+def test_outermost_models_are_found_and_a_reused_one_gets_no_member(tmp_path):
+    forest, network, reused = fit_forest(n_jobs=2), make_network(), make_network(1)
+    finder = ModelFinder(tmp_path)
+    with finder.observe():
+        forest.predict(np.eye(4))
+        network(torch.ones(1, 2)).softmax(1)
+        for seed in (2, 3):
+            reused.load_state_dict(make_network(seed).state_dict())
+            reused(torch.ones(1, 2))
+    obstacles = {name: model.obstacle for name, model in finder.list_models("infer").items()}
+    assert obstacles == {"forest": None, "network": None, "reused": "the function changes its weights or its settings"}
+
+
+def test_models_are_named_after_the_variables_and_keys_that_hold_them():
+    models = [copy.copy(fit_forest()) for _ in range(5)]
+    module = ModuleType("infer")
+    module.model = models[1]  # what a loop has left
+    module.FOLDS = {"heart": models[:2]}
+    module.service = SimpleNamespace(_head=models[2])
+    unloaded = [models[3]]
+    module.load = lru_cache(2)(lambda path: unloaded.pop())
+    module.load("weights/north.pkl")
+    names = name_models([(model, None) for model in models], [module])
+    assert names == ["FOLDS.heart.0", "FOLDS.heart.1", "head", "load.north", "RandomForestRegressor"]
+
+
+def test_architecture_that_fails_or_is_slow_is_tried_once(monkeypatch):
+    monkeypatch.setattr(conversion, "ARCHITECTURE_SECONDS", 0.05)
+    monkeypatch.setattr(conversion, "_MODEL_SECONDS", 0.0)
+    widths = {"slow0": 1, "slow1": 1, "bad0": 2, "bad1": 2}
+    models = read_models({name: make_network(width=width) for name, width in widths.items()})
+    tried = []
+
+    def store(index):
+        tried.append(models[index].name)
+        if index == 0:
+            time.sleep(60)
+        raise UnsuitableError("it branches")
+
+    with pytest.raises(UnconvertedError) as raised:
+        conversion.convert_models(models, store)
+    assert tried == ["slow0", "bad0"]
+    assert raised.value.causes.keys() == widths.keys()
+    assert "stopped after" in raised.value.causes["slow1"]
