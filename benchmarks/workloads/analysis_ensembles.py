@@ -325,7 +325,7 @@ HELD_OUT = (
         has_only_boosters=True,
     ),
 )
-FIRST_SEEDS = {"tuning": 0, "held-out": 100}
+FIRST_SEEDS = {"tuning": 0, "held-out": 200}
 """Choose no limit by the held-out half. After a change that its results have prompted, give it unused seeds."""
 
 

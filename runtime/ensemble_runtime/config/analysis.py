@@ -22,6 +22,7 @@ from ensemble_runtime.config.base import MAX_MEMBERS, Name, Schema, optional
 from ensemble_runtime.config.differences import (
     MAX_DIFFERENCES,
     MAX_KEY_LENGTH,
+    RARE_SHARE,
     Difference,
     Measure,
     pool_differences,
@@ -41,7 +42,6 @@ _EXTENSION = 5
 _MIN_CLASS_ROWS = 10
 _MIN_RARE_CLASS_ROWS = 20
 """A refit takes about half the rows of a rare class. By chance, it takes over 75% of 20 rows in 0.6% of the cases."""
-_RARE_SHARE = 0.05
 _MIN_TIMINGS = 16
 """The first batches of a model are slow, so fewer timings reject nothing."""
 _SCALE = "where 0 is equal and 1 is unrelated"
@@ -303,7 +303,7 @@ def _has_enough_rows(difference: Difference, records: int) -> bool:
     """Among many classes, a small one loses its rows by chance. `records` is the number of distinct records."""
     if difference.measure is not Measure.CLASS:
         return True
-    is_rare = difference.rows < _RARE_SHARE * records
+    is_rare = difference.rows < RARE_SHARE * records
     return difference.rows >= (_MIN_RARE_CLASS_ROWS if is_rare else _MIN_CLASS_ROWS)
 
 

@@ -20,6 +20,8 @@ from ensemble_runtime.config.base import Schema
 
 MAX_DIFFERENCES = 768
 MAX_KEY_LENGTH = 96
+RARE_SHARE = 0.05
+"""A class is rare if it has less than this share of the records."""
 
 _Sum = Annotated[float, Field(allow_inf_nan=False)]
 
@@ -196,13 +198,21 @@ def select_predictions(differences: Sequence[Difference]) -> list[Difference]:
 def _select_measures(parts: Sequence[Difference]) -> Iterator[Difference]:
     classes = [part for part in parts if part.measure is Measure.CLASS]
     measures = {part.measure: part for part in parts if part.is_prediction}  # a class has no varying rows
+    has_lists = any(part.measure is Measure.RANKING for part in parts)
     if Measure.INTEGERS in measures and Measure.RANKING in measures:
         # A list of integers holds either IDs or quantities, and a refit is close only by the right measure.
         del measures[max(Measure.INTEGERS, Measure.RANKING, key=lambda measure: measures[measure].load)]
     yield from measures.values()
+    if Measure.RANKING in measures:
+        # The class is the first item. Items come and go, so only one that often leads is checked.
+        yield from (part for part in classes if part.rows >= RARE_SHARE * measures[Measure.RANKING].rows)
+    elif measures and not has_lists:
+        yield from _select_classes(classes)
+
+
+def _select_classes(classes: Sequence[Difference]) -> Iterator[Difference]:
     lost_rows = sum(part.paired for part in classes)
-    are_stable = lost_rows <= _MAX_LOST_SHARE * sum(part.rows for part in classes)
-    if not measures or not are_stable:
+    if lost_rows > _MAX_LOST_SHARE * sum(part.rows for part in classes):
         return
     are_ordered = _are_ordered(classes)
     for part in classes:
@@ -214,11 +224,13 @@ def _merge_numbers(parts: Sequence[Difference]) -> Sequence[Difference]:
     """Join the integers and the floats of a key, such as those of `max(0, x)`. Either alone has too narrow a range."""
     if not {Measure.INTEGERS, Measure.FLOATS} <= {part.measure for part in parts}:
         return parts
+    has_lists = any(part.measure is Measure.RANKING for part in parts)
+    dropped = (Measure.RANKING, Measure.CLASS) if has_lists else ()  # integers among floats are no IDs
     merged = []
     for part in parts:
         if part.measure is Measure.INTEGERS:
             merged.append(part.model_copy(update={"measure": Measure.FLOATS}))
-        elif part.measure is not Measure.RANKING:  # integers among floats are no IDs
+        elif part.measure not in dropped:
             merged.append(part)
     return pool_differences(merged)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+import zlib
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -197,7 +198,8 @@ def _describe_texts(key: str, items: Sequence[str | bytes]) -> Iterator[tuple[st
         return ""
 
     texts = [item.decode(errors="replace") if isinstance(item, bytes) else item for item in items]
-    yield key, _rank([hash(_NUMBER.sub(remove_measurement, text[:_MAX_TEXT_LENGTH])) for text in texts])
+    names = [_NUMBER.sub(remove_measurement, text[:_MAX_TEXT_LENGTH]) for text in texts]
+    yield key, _rank([zlib.crc32(ascii(name).encode()) for name in names])  # `hash` differs between pods
     if numbers:
         yield f"{key} (numbers)", Feature(Measure.FLOATS, np.array(numbers[:MAX_ELEMENTS]))
 
@@ -207,9 +209,9 @@ def _parse_number(digits: str) -> float:
 
 
 def _rank(items: Sequence[Hashable]) -> Feature:
-    """Weight the items by their reciprocal ranks."""
+    """Weight the items by their reciprocal ranks. The first one is the class."""
     total = sum(1 / rank for rank in range(1, len(items) + 1))
     weights: dict[Hashable, float] = {}
     for rank, item in enumerate(items, 1):
         weights[item] = weights.get(item, 0) + 1 / rank / total
-    return Feature(Measure.RANKING, weights)
+    return Feature(Measure.RANKING, weights, items[0])

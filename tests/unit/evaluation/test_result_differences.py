@@ -229,3 +229,12 @@ def test_tail_above_a_floor_may_shift_further_than_a_whole_distribution() -> Non
     days = 100 * np.random.default_rng(0).random(1000)
     assert compare_values(days, days + 5, lambda value: max(80, round(value))).reason == "ChecksPassed"
     assert "'out' is higher" in compare_values(days, days + 8.5).message
+
+
+@pytest.mark.parametrize(("item", "reason"), [(0, "LowAgreement"), (19, "ChecksPassed")])
+def test_ranking_must_keep_an_item_that_often_leads_but_may_drop_a_rare_one(item: int, reason: str) -> None:
+    def recommend(first: int) -> list[str]:
+        return [f"sku-{first + offset}" for offset in (0, 100, 200)]
+
+    firsts = np.random.default_rng(0).choice(20, 1000, p=[0.24, *[0.04] * 19])
+    assert compare_values(firsts, np.where(firsts == item, 20, firsts), recommend).reason == reason
