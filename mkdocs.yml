@@ -29,6 +29,7 @@ nav:
   - Home: index.md
   - Start:
       - start/first-ensemble.md
+      - start/own-code.md
       - start/install.md
       - start/concepts.md
       - start/save-or-init.md
@@ -36,7 +37,6 @@ nav:
       - start/kubernetes.md
       - start/limits.md
   - Recipes:
-      - recipes/stages.md
       - recipes/tables.md
       - recipes/photos.md
       - recipes/texts.md
@@ -96,7 +96,6 @@ nav:
           - lifecycle/monitor/monitor.md
           - lifecycle/monitor/log-predictions.md
           - lifecycle/monitor/troubleshooting.md
-          - lifecycle/monitor/troubleshoot-save.md
   - Platform:
       - Run the operator:
           - lifecycle/cluster/install.md
@@ -122,14 +121,10 @@ nav:
           - reference/glossary.md
       - Python:
           - reference/save.md
-          - reference/predict.md
-          - reference/save-conversion.md
-          - reference/save-checks.md
           - reference/python-api.md
       - Requests and data:
           - reference/inference-api.md
           - reference/gateway-limits.md
-          - reference/records.md
           - reference/data-files.md
           - reference/prediction-log.md
       - Models:

@@ -14,6 +14,7 @@ import pytest
 from support.doc_examples import KEEP_VERSIONS
 from support.environments import UV
 from support.main_job import run
+from support.manual.editing import read_listing
 from support.manual.pages import CAPTURE_LOG, Page
 from support.manual.reader import Reader, find_output
 from support.wheels import build_wheel
@@ -113,20 +114,25 @@ def test_texts(reader: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_stages_and_loops(reader: Reader) -> None:
-    page = Page("docs/recipes/stages.md")
+def test_project_and_live_function(reader: Reader) -> None:
+    page = Page("docs/start/own-code.md")
     install(reader, page)
-    saves = ('save("stack"', 'save("forecast"')
-    outputs = reader.follow(page, keep=dict.fromkeys(saves, r"(?s)^saved .*"))
+    for name in ("train.py", "infer.py"):
+        (reader.folder / name).write_text(read_listing(page, f"# {name}"))
+    (reader.folder / "examples").unlink()  # the guide starts in an empty folder
+    reader.type(page.find("python train.py"))
 
-    for fragment in saves:
-        report = find_output(outputs, fragment)
-        assert "matches plain Python" in report
-        assert ", neighbors: its calls of `predict` are planned" in report
+    report = reader.type(page.find("ensemblectl save"), keep=r"(?s)^saved .*")
+    assert "matches plain Python" in report
+    assert "linear, trees: its calls of `predict` are planned" in report
+
+    reader.type(page.find("ensemblectl up"))
+    (served,) = read_predictions(reader.type(page.find("curl")))
+    reader.stop()
+    assert "trees: its calls of `predict` are planned" in reader.type(page.find("ensemblectl.save"))
 
     (record,) = read_records(page)
-    (served,) = read_predictions(find_output(outputs, "curl"))
-    assert served == pytest.approx(compute(reader, f"np.array(forecast({record}))"))
+    assert served["estimate"] == pytest.approx(compute(reader, f"predict({record})['estimate']"))
 
 
 @pytest.mark.slow
@@ -148,13 +154,3 @@ def test_retraining(reader: Reader) -> None:
     reader.server.wait_until(lambda: "not applied" in log.read_text())
     assert "restart" in reader.type(page.find("grep", 1))
     assert read_predictions(reader.run(page.find("curl").text)) == pytest.approx(after)
-
-
-@pytest.mark.slow
-def test_troubleshooting(reader: Reader) -> None:
-    outputs = reader.follow(Page("docs/lifecycle/monitor/troubleshoot-save.md"))
-
-    reasons = {"center": "other", "look_up": "index", "jitter": "random", "drop_target": "fails", "scale": "pickled"}
-    for function, reason in reasons.items():
-        assert reason in find_output(outputs, f"try_saving({function})")
-    assert not (reader.folder / "trial").exists()

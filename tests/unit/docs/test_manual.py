@@ -155,9 +155,9 @@ def test_cli_reference_lists_every_exit_code() -> None:
 
 @pytest.mark.lengthy
 def test_quoted_messages_occur_in_the_source() -> None:
-    """Code spans in the guide's third-level headings are quotations, in which `...` stands for variable text."""
-    guides = "".join(page.read_text() for page in DOCS.glob("lifecycle/monitor/troubleshoot*.md"))
-    headings = re.findall(r"^### (.+)$", guides, re.M)
+    """Code spans in one guide's headings and in another's first column are quotations. `...` is variable text."""
+    headings = re.findall(r"^### (.+)$", (DOCS / "lifecycle/monitor/troubleshooting.md").read_text(), re.M)
+    headings += re.findall(r"^\| (`.+?`) \|", (DOCS / "start/own-code.md").read_text(), re.M)
     quotes = [quote for heading in headings for quote in re.findall(r"`([^`]+)`", heading)]
     sources = [file.read_text() for file in SOURCES]
 
