@@ -1,5 +1,5 @@
 site_name: Ensembles
-site_description: An inference server and Kubernetes operator for model ensembles.
+site_description: A Kubernetes operator that plans ensembles of models over GPUs and CPUs.
 site_dir: build/site
 strict: true
 
@@ -28,12 +28,12 @@ validation:
 nav:
   - Home: index.md
   - Start:
-      - start/first-ensemble.md
       - start/own-code.md
+      - start/first-ensemble.md
+      - start/model-files.md
       - start/install.md
       - start/concepts.md
       - start/save-or-init.md
-      - start/model-files.md
       - start/kubernetes.md
       - start/limits.md
   - Recipes:

@@ -81,9 +81,12 @@ app = typer.Typer(
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
     help=(
-        "Serve an ensemble of models from one manifest.\n\n"
-        "Create it with `ensemblectl.save(...)` in Python, or with `ensemblectl init FILES... > ensemble.yaml`. "
-        "Then run `ensemblectl up ensemble.yaml`."
+        "Ensembles is a Kubernetes operator that plans ensembles of models over GPUs and CPUs. "
+        "Deploy a manifest with `ensemblectl push MANIFEST DESTINATION | kubectl apply -f -`, "
+        "or serve it on this machine with `ensemblectl up MANIFEST`.\n\n"
+        "Create the manifest from a project: `ensemblectl save FOLDER --predict infer:predict --data FILE`\n\n"
+        "From a notebook: `ensemblectl.save(FOLDER, MODELS, data=RECORDS)`\n\n"
+        "From model files: `ensemblectl init FILES... > ensemble.yaml`"
     ),
     epilog=(
         "Results go to stdout, and messages to stderr.\n\n"

@@ -63,7 +63,7 @@ def test_installation(reader: Reader) -> None:
 
 @pytest.mark.slow
 def test_first_tutorial(reader: Reader) -> None:
-    """The README and the home page have the same example."""
+    """The README has the same example."""
     page = Page("docs/start/first-ensemble.md")
     install(reader, page)
     served = read_predictions(find_output(reader.follow(page), "curl"))

@@ -25,19 +25,18 @@ def test_manifest_names_the_tensors_and_models_of_the_demo() -> None:
 
     for field in ("inputs", "outputs", "combination"):
         assert shown[field] == demo[field]
-    trained = {member["model"]["uri"].replace("./", "./examples/digits/build/") for member in demo["members"]}
+    trained = {member["model"]["uri"].replace("file://./", "s3://models/") for member in demo["members"]}
     assert {member["model"]["uri"] for member in shown["members"]} <= trained
 
 
 def test_example_is_that_of_the_first_tutorial() -> None:
-    """The tutorial's scenario runs this code for all three pages."""
+    """The tutorial's scenario runs this code for both pages."""
     tutorial = (ROOT / "docs/start/first-ensemble.md").read_text()
     (code,) = re.findall(r"```python\n(.+?)```", tutorial, re.DOTALL)
     (request,) = re.findall(r"```console\n(curl .+?)```", tutorial, re.DOTALL)
 
     assert code in README
     assert request in README
-    assert code in (ROOT / "docs/index.md").read_text()
 
 
 def test_kubectl_output_has_the_columns_of_the_crd() -> None:
