@@ -95,8 +95,8 @@ def _describe_project(scale: Scale) -> Part:
         f"The project's function decodes a JPEG, and runs {PROJECT_FOLDS} folds of {scale.fold_architecture} on it and "
         "on its mirror image. Its own code has one process on each GPU, which calls the function in a loop, without a "
         "server. The command save stores the project from its source, and the command up serves it to HTTP "
-        f"clients on this machine that send one record at a time. Each figure is one run of {scale.seconds:g} s. The "
-        "reference for differences is the project's own code."
+        "clients on this machine that send one record at a time. Its members may run only on GPUs. Each figure is one "
+        f"run of {scale.seconds:g} s. The reference for differences is the project's own code."
     )
     return Part(
         name="project",

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import yaml
 from PIL import Image
 
 from benchmarks.harness.clients import measure_request_rate
@@ -54,6 +55,7 @@ def run(experiment: Experiment) -> None:
         start = time.monotonic()
         manifest = _save(project, experiment.folder / _NAME)
         details = {"seconds of save": f"{time.monotonic() - start:.0f}"}
+        _require_gpus(manifest)
         experiment.record(_serve(experiment, manifest, records, reference, details))
 
 
@@ -98,6 +100,13 @@ def _save(project: Path, folder: Path) -> Path:
     if code:
         raise RuntimeError(f"ensemblectl save: got exit code {code}, expected 0; the log has its message")
     return folder / "ensemble.yaml"
+
+
+def _require_gpus(manifest: Path) -> None:
+    """Keep the members off the CPUs, which the project's own code does not use for them either."""
+    ensemble, *others = yaml.safe_load_all(manifest.read_text())
+    ensemble["spec"].setdefault("devices", {})["kinds"] = ["GPU"]
+    manifest.write_text(yaml.safe_dump_all([ensemble, *others], sort_keys=False))
 
 
 def _serve(

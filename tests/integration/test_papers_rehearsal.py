@@ -21,7 +21,7 @@ def rehearse(folder: Path, *options: str) -> tuple[int, str]:
     return code, (folder / "rehearsal.html").read_text()
 
 
-@pytest.mark.parametrize(("part", "rows"), [("ensemble-4", 6), ("recurrent", 8)])
+@pytest.mark.parametrize(("part", "rows"), [("ensemble-4", 6), ("recurrent", 8), ("project", 2)])
 def test_part_reports_each_variant(tmp_path: Path, part: str, rows: int) -> None:
     code, report = rehearse(tmp_path, "--parts", part, "--minutes", "14")
     assert code == 0, (tmp_path / f"rehearsal-{part}.log").read_text()[-5000:]
