@@ -18,7 +18,7 @@ from pathlib import Path
 from benchmarks.harness.common import describe_origin, machine, progress
 from benchmarks.harness.servers import without_thread_variables
 from benchmarks.papers.experiment import FULL_SCALE, REHEARSAL_SCALE, Experiment, Scale, list_gpu_counts
-from benchmarks.papers.install import OUTPUT, ROOT
+from benchmarks.papers.install import OUTPUT
 from benchmarks.papers.machine import build_stub_driver, list_gpus, uses_stub_driver
 from benchmarks.papers.parts import Part, list_parts
 from benchmarks.papers.report import REHEARSAL_NOTICE, format_status, render_report
@@ -43,8 +43,7 @@ def build_environment(scratch: Path, *, is_rehearsal: bool) -> dict[str, str]:
     """Return the variables of the parts."""
     environment = without_thread_variables(os.environ)
     if is_rehearsal:
-        environment |= build_stub_driver(scratch / "driver")
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, (environment.get("PYTHONPATH"), str(ROOT))))
+        environment |= build_stub_driver(scratch)
     environment["XDG_CACHE_HOME"] = str(scratch / "cache")  # no profile or tuning result of an earlier run applies
     environment["no_proxy"] = "127.0.0.1"
     return environment

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from benchmarks.harness.servers import last_line
 from benchmarks.papers.experiment import Experiment, Measurement, read_measurements
+from benchmarks.papers.install import ROOT
 from benchmarks.papers.parts import Part
 
 _STOP_SECONDS = 30.0
@@ -46,7 +47,7 @@ def run_part(part: Part, experiment: Experiment, environment: Mapping[str, str],
     with log_file.open("ab+") as log:
         log.truncate(0)
         process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
+            command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
         try:
             code = process.wait(60 * part.minutes)
