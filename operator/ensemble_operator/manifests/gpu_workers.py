@@ -7,9 +7,11 @@ those that `save` has measured. The member's own profile only shows the size of 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.resources import CONTEXT_BYTES
 from ensemble_operator.planner import Problem, TransformStage
 from ensemble_operator.profiles.profile import Point, Profile
@@ -17,13 +19,24 @@ from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.config.transforms.functions import GpuNeeds
-from ensemble_runtime.config.transforms.spec import find_functions_options
+from ensemble_runtime.config.transforms.spec import find_functions_options, has_gpu_function
+from ensemble_runtime.errors import ManifestError
 
 
 def find_gpu_needs(spec: EnsembleSpec) -> GpuNeeds | None:
     """Return the needs of each worker, if the ensemble is planned with its workers on GPUs."""
     options = find_functions_options(spec)
     return options.gpu if options is not None and spec.can_use_gpus else None
+
+
+def require_gpu(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
+    """Raise `ManifestError` if the workers are meant for GPUs, and none of these devices is one."""
+    needs_gpu = has_gpu_function(spec) and spec.can_use_gpus
+    if needs_gpu and not any(device.kind is DeviceKind.GPU for device in devices):
+        raise ManifestError(
+            "spec.transforms[0].options.gpu: the function has GPU code, but no GPU is available; add one, or set "
+            "`devices.kinds: [CPU]`"
+        )
 
 
 def describe_gpu_costs(profile: Profile, needs: GpuNeeds) -> Profile:

@@ -10,6 +10,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, estimate_combiner_rate, find_fusion_groups
+from ensemble_operator.manifests.gpu_workers import require_gpu
 from ensemble_operator.manifests.row_queue import build_row_queue
 from ensemble_operator.manifests.shared_layers import add_sharing_groups
 from ensemble_operator.manifests.transforms import add_transform_stage
@@ -156,6 +157,7 @@ def build_problem(
     Raises:
         ManifestError: A member has no profile on any device that it may use.
     """
+    require_gpu(spec, devices)
     members = []
     isolated, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
     for i, member in enumerate(spec.members):

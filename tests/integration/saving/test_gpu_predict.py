@@ -53,7 +53,14 @@ def test_members_alone_get_cells_in_their_own_precision(folder, outcome):
 
 
 @pytest.mark.parametrize(
-    ("name", "cause"), [("saved", "does not name"), ("volume", "values of a record"), ("gradients", "gradients")]
+    ("name", "cause"),
+    [
+        ("saved", "does not name"),
+        ("thread", "does not name"),
+        ("opaque", "cannot be observed"),
+        ("volume", "values of a record"),
+        ("gradients", "gradients"),
+    ],
 )
 def test_gpu_work_outside_the_members_keeps_the_workers_on_gpus(folder, outcome, name, cause):
     assert read_gpu_option(folder / name) is not None

@@ -2,6 +2,7 @@
 
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
@@ -87,6 +88,21 @@ def take_gradients(record):
     return torch.autograd.grad(fold(rows).sum(), rows)[0][0].tolist()
 
 
+def detect_in_thread(record):
+    rows = torch.tensor([record["x"]]).cuda()
+    with ThreadPoolExecutor(1) as pool:
+        region = pool.submit(full, rows).result().detach()
+    return fold(rows).tolist()[0] + region.tolist()[0]
+
+
+def reject_observer(record):
+    assert not torch.utils._python_dispatch.is_in_torch_dispatch_mode()
+    return fold(torch.tensor([record["x"]]).cuda())[0].tolist()
+
+
+full = folds["full"]
+save("thread", {"fold": fold}, detect_in_thread)
+save("opaque", {"fold": fold}, reject_observer)
 save("volume", {"fold": fold}, filter_volume)
 save("gradients", {"fold": fold}, take_gradients)
 save("only-cpus", {"fold": fold}, filter_volume, manifest={"spec": {"devices": {"kinds": ["CPU"]}}})

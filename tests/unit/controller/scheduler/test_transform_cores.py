@@ -98,6 +98,24 @@ def test_pod_requests_the_planned_cores_and_memory(seconds: float, cores: int, i
     assert json.loads(data["config.json"])["serving"].get("transformWorkers", 2) == max(2, cores)
 
 
+def with_gpu_function() -> Body:
+    tensors = [{"name": "x", "datatype": "FP32", "shape": [1]}]
+    options = {"inputs": tensors, "outputs": tensors, "predict": True, "gpu": {"memoryMib": 4096, "recordMs": 20}}
+    transform = {"type": "Functions", "options": options, "files": {"functions": PINNED}, "allowCode": True}
+    return ensemble(transforms=[transform], combination={"rule": "Transform", "predictions": "Values"}, devices={})
+
+
+def test_function_with_gpu_code_gets_a_gpu_and_the_cores_for_its_time_there() -> None:
+    body = with_gpu_function()
+    profiles = profile(), profile("cpu-1"), transform_profile(body, seconds=1.0)
+    data, pod = render(body, decide(body, *profiles, node("cpus", gpus=0), node("gpus")))
+    assert (get_requests(pod)["nvidia.com/gpu"], get_requests(pod)["cpu"]) == ("1", "2500m")
+    assert json.loads(data["config.json"])["inPlace"]
+
+    decision = decide(body, *profiles, node("cpus", gpus=0))
+    assert not decision.placement.plans and "devices.kinds" in decision.blocker.message
+
+
 def test_transform_leaves_cores_for_the_other_gpus_of_its_node() -> None:
     body = with_transform(replicas=4)
     decision = decide(body, profile(), transform_profile(body, 0.1), with_cores(node("node", gpus=4), 33))

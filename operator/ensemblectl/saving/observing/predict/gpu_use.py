@@ -45,7 +45,7 @@ class GpuUse:
     has_own_weights: bool = False
     """Whether the own code has run a network there."""
     is_opaque: bool = False
-    """Whether the code fails in a dispatch mode, as `torch.cond` does, so that its operators are unknown."""
+    """Whether the code fails in a dispatch mode, so that its operators are unknown."""
     own_operators: Counter[str] = field(default_factory=Counter)
     own_values: int = 0
     """The most values that those operators have processed for one record."""
