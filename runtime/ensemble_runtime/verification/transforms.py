@@ -14,6 +14,7 @@ from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.config.transforms.spec import has_gpu_function
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import VerificationError
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
@@ -148,11 +149,11 @@ class TransformCheck:
 
 
 def _choose_result_tolerance(chain: Chain) -> tolerances.Tolerance:
-    """The results were computed on a CPU. A function on a GPU has its precision in its only member."""
-    context = chain.transforms[0].context
-    if context.device == "cpu" or context.ensemble is None:
+    """A function with GPU code may have been saved on another kind of device. Its only member has its precision."""
+    ensemble = chain.transforms[0].context.ensemble
+    if ensemble is None or not has_gpu_function(ensemble):
         return tolerances.POSTPROCESSING
-    return allow_decisions(get_tolerance(context.ensemble.members[0].precision, DeviceKind.GPU))
+    return allow_decisions(get_tolerance(ensemble.members[0].precision, DeviceKind.GPU))
 
 
 def check_transforms(

@@ -17,7 +17,9 @@ from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines import tensorrt
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.cuda.selection import stream_candidates
+from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.guard import unwrap_engine, unwrap_reference
+from ensemble_runtime.members.fusion import fusion_candidates
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE
 from support.engines import fake_timings
@@ -145,6 +147,14 @@ def test_converted_graph_runs_on_a_stream(gpu, tmp_path):
     executor.begin(slice(0, 4), np.arange(1, 5))()()
     error = np.abs(adapter.outputs[0][:4] - member.expected[:4]).max() / np.abs(member.expected).max()
     assert 1e-6 < error < 1e-2
+
+
+@pytest.mark.parametrize(("precision", "is_fused"), [("FP32", True), ("FP16", False)])
+def test_fusion_does_not_return_converted_members_to_fp32(gpu, tmp_path, precision, is_fused):
+    small = member_checks.Member(tmp_path, "onnx", member_checks.SMALL, DEVICE)
+    member, model = load(small.path, DEVICE, None, precision, small.inputs, small.outputs)
+    group = FusionGroup([member] * 2, [model] * 2, [small.path] * 2, small.inputs, small.outputs, DEVICE)
+    assert bool(fusion_candidates(group)) is is_fused
 
 
 def test_bf16_on_a_gpu_warns(encoder, gpu, caplog):

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +18,19 @@ from support.notebooks import run_notebook
 from support.saving import post_record, read_spec, serve
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the stub computes each operator twice, in Python
+
+PROJECT = """
+import torch
+
+torch.manual_seed(0)
+network = torch.nn.Linear(2, 64).cuda().eval()
+
+
+@torch.no_grad()
+def predict(record):
+    with torch.autocast("cuda", torch.bfloat16):
+        return network(torch.tensor(record["x"]).cuda()).float().tolist()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -106,3 +122,22 @@ def test_workers_compute_on_their_gpu_and_are_replaced_if_they_lose_it(
         served = [post_record(url, record).json()["predictions"][0] for record in outcome["records"]]
     np.testing.assert_allclose(served, outcome["saved"]["results"], atol=1e-6)
     assert set(log.read_text().splitlines()) == {"cuda torch.float16"}
+
+
+def test_project_keeps_its_gpu_and_also_verifies_on_a_cpu(tmp_path, gpu_variables):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "infer.py").write_text(PROJECT)
+    (project / "records.jsonl").write_text("".join(f'{{"x": [{x / 7}, 1.3]}}\n' for x in range(1, 4)))
+
+    def run(variables, *arguments):
+        command = [sys.executable, "-m", "ensemblectl", *arguments]
+        done = subprocess.run(command, cwd=project, env=os.environ | variables, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    # The check of `save` would hide the stub's Python files, as it does all that a project has imported.
+    run(gpu_variables, "save", "../saved", "--predict", "infer:predict", "--data", "records.jsonl", "--no-verify")
+    for variables, kind in ((gpu_variables, "GPU"), ({}, "CPU")):
+        report = json.loads(run(variables, "verify", "../saved/ensemble.yaml", "--output", "json"))
+        assert report["devices"][0].startswith(kind)

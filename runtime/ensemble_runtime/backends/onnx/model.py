@@ -231,6 +231,11 @@ class OnnxModel:
         return self._needs_conversion and not self._is_converted
 
     @property
+    def is_converted(self) -> bool:
+        """Whether an engine computes in a reduced precision, although the file is in FP32."""
+        return self._needs_conversion and self._is_converted
+
+    @property
     def input_specs(self) -> tuple[TensorSpec, ...]:
         """The inputs that `predict` takes."""
         return self._given[2]

@@ -32,6 +32,7 @@ from ensemble_runtime.backends.onnx.graph import (
     rename_tensor,
 )
 from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.base import Engine, UnstackableError
 from ensemble_runtime.engines.fusion.group import FusionGroup
@@ -117,7 +118,10 @@ class _OnnxFusionEngine(Engine[FusionGroup, Model]):
     propagates_out_of_memory = True
 
     def applies(self, target: FusionGroup) -> bool:
-        return all(isinstance(model, OnnxModel) and model.has_plain_io for model in target.models)
+        models = [model for model in target.models if isinstance(model, OnnxModel) and model.has_plain_io]
+        # The fused graph is built from the files, so it would return to FP32 without a warning.
+        loses_precision = target.device.kind is DeviceKind.GPU and any(model.is_converted for model in models)
+        return len(models) == len(target.models) and not loses_precision
 
     def build(self, target: FusionGroup) -> Model | None:
         if (needed := _MEMORY_FACTOR * target.file_bytes) > (free := available_memory()):

@@ -31,6 +31,8 @@ class _PostImportHooks:
 
     def __init__(self, steps: Mapping[str, Callable[[Path], None]]) -> None:
         self._steps = dict(steps)
+        # If it were read during a project's import, `save` would store the stub as one of the project's files.
+        self._library = Path(os.environ["STUB_OF_CUDA"])
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         step = self._steps.pop(name, None)
@@ -42,7 +44,7 @@ class _PostImportHooks:
 
         def execute_with_hook(module: ModuleType) -> None:
             execute(module)
-            step(Path(os.environ["STUB_OF_CUDA"]))
+            step(self._library)
 
         spec.loader.exec_module = execute_with_hook
         return spec
