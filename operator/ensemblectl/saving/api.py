@@ -132,8 +132,14 @@ def _save_objects(destination: Path, arguments: Arguments, options: Options, pre
             notes.append(f"{entry} cannot be saved from its source instead: {str(error).splitlines()[0]}")
         else:
             return replace(
-                report, project=[f"saved {entry} from its source in {root}, because {obstacle}", *report.project]
+                report,
+                project=[
+                    f"saved {entry} from its source in {root}, with the models that it calls, because {obstacle}",
+                    *report.project,
+                ],
             )
+    if options.include or options.exclude:
+        notes.append("`include` and `exclude` have no effect, because live objects are stored without any files")
     try:
         report = save_arguments(
             destination, arguments, options.manifest, verify=options.verify, explain=options.explain

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 
@@ -18,7 +18,7 @@ from ensemblectl.saving.checking.isolation import isolate_checks
 from ensemblectl.saving.errors import ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
-from ensemblectl.saving.observing.predict.varying import find_varying_keys
+from ensemblectl.saving.observing.predict.varying import find_process_keys
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.messages import BuildRequest
 from ensemblectl.saving.project.models.discovery import FoundModel, ModelFinder
@@ -28,6 +28,7 @@ from ensemblectl.saving.reading.project import ImportedProject
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.saving.writers.stored import CAUSE_CHARACTERS
 
 _PLANNING_SECONDS = 1.5
 """The time of the records from which calls are planned. They run about six more times."""
@@ -87,7 +88,7 @@ def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) 
         if has_new_model or row < _MIN_PLANNED_RECORDS or seconds < _PLANNING_SECONDS:
             rows.append(row)
 
-        reference = reference.add_varying(find_varying_keys(expected, result, finder.root))
+        reference = reference.add_varying(find_process_keys(expected, result, finder.root))
         pair = [each.mask(reference.varying) for each in (expected, result)]
         if compare_results(pair[:1], pair[1:], tolerances.FP32)[0]:
             position = arguments.sample.positions[row]
@@ -148,8 +149,21 @@ def _save(
             request.destination, arguments, request.manifest, verify=request.verify, explain=request.explain
         )
     except SaveError as error:
-        if members:
-            raise
-        raise ReproductionError(str(error)) from error
+        if not members:
+            raise ReproductionError(str(error)) from error
+        causes = _find_faulty_members(str(error), members)
+        if causes:
+            raise UnconvertedError(causes) from error
+        raise
     unplanned = {name: f"runs as it is, because {obstacle}" for name, obstacle in obstacles.items()}
     return replace(report, calls={**report.calls, **unplanned})
+
+
+def _find_faulty_members(message: str, names: Iterable[str]) -> dict[str, str]:
+    """Return the cause for each member that an error names, so that the others keep their engines."""
+    causes = {}
+    for name in names:
+        _, subject, cause = message.partition(f"member '{to_object_name(name, 'member')}'")
+        if subject:
+            causes[name] = f"its member fails the check: {' '.join(cause.lstrip(':').split())[:CAUSE_CHARACTERS]}"
+    return causes

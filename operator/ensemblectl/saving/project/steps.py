@@ -15,7 +15,7 @@ from ensemblectl.saving.checking.succession import read_spec
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results
-from ensemblectl.saving.observing.predict.varying import find_varying_keys
+from ensemblectl.saving.observing.predict.varying import find_process_keys
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.build import build_project
 from ensemblectl.saving.project.messages import BuildRequest, Request, Survey
@@ -23,10 +23,9 @@ from ensemblectl.saving.project.processes import run_step
 from ensemblectl.saving.project.storing import ProjectFiles, store_project
 from ensemblectl.saving.project.survey import survey_project
 from ensemblectl.saving.report import SaveReport
+from ensemblectl.saving.writers.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.writing.folder import DRAFT_PREFIX
 from ensemblectl.saving.writing.settings.argument import read_argument
-
-_CAUSE_CHARACTERS = 200
 
 
 def save_project(request: Request, live: Reference | None = None) -> SaveReport:
@@ -67,7 +66,7 @@ def _adopt_reference(survey: Survey, live: Reference) -> Survey:
     pairs = list(zip(live.results, survey.reference.results, strict=False))
     reference = replace(live, results=live.results[: len(pairs)]).add_varying(survey.reference.varying)
     for expected, result in pairs:
-        reference = reference.add_varying(find_varying_keys(expected, result))
+        reference = reference.add_varying(find_process_keys(expected, result))
     expected_results = [expected.mask(reference.varying) for expected, _ in pairs]
     imported_results = [result.mask(reference.varying) for _, result in pairs]
     if compare_results(expected_results, imported_results, tolerances.FP32)[0]:
@@ -93,7 +92,7 @@ def _build(build: BuildRequest) -> SaveReport:
         raise
     except EnsembleError as error:
         cause = " ".join(str(error).split())
-        obstacle = f"`save` has failed with members: {cause[:_CAUSE_CHARACTERS]}"
+        obstacle = f"`save` has failed with members: {cause[:CAUSE_CHARACTERS]}"
     finally:
         for draft in set(destination.glob(f"{DRAFT_PREFIX}*")) - drafts:  # a crash leaves one behind
             shutil.rmtree(draft, ignore_errors=True)

@@ -66,7 +66,7 @@ class Model:
     preprocess: Callable[[Any], Any] | None = None
     """Its preprocessing function, if that runs in the member; see `fallbacks`."""
     method: str | None = None
-    """If the user has passed a bound method of the estimator `original`: its name."""
+    """If the user has passed a bound method of the estimator `original`, or calls Keras' `predict`: its name."""
 
     @property
     def is_bare_estimator(self) -> bool:

@@ -20,7 +20,7 @@ from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.structures import find_form, flatten_arguments, rebuild
 from ensemble_runtime.functions.values import has_names
 from ensemblectl.saving.errors import LastFunctionError, SaveError, TupleResultError, UnsendableError
-from ensemblectl.saving.reading.definition import Definition, Function, Model
+from ensemblectl.saving.reading.definition import Definition, Function, Kind, Model
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.prober import Prober
@@ -242,7 +242,10 @@ class PlainEnsemble:
         """Choose a member's calling convention, and change that only if the member fails with it."""
         call = model.choose_call(_prepare_arguments(model, arguments))
         float_dtype = call.float_dtype if model.preprocess is None else None  # the arguments are then opaque
-        call = call.model_copy(update={"keeps_types": self.definition.keeps_types, "float_dtype": float_dtype})
+        # The `predict` of a Keras model returns NumPy, whatever the tensors of its backend are.
+        returns_numpy = model.kind is Kind.KERAS and model.method == "predict"
+        keeps_types = self.definition.keeps_types and not returns_numpy
+        call = call.model_copy(update={"keeps_types": keeps_types, "float_dtype": float_dtype})
         self.calls[model.name] = call
         try:
             return self._call_model(model, arguments)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import io
 import logging
+import math
 import signal
 import threading
 import time
@@ -74,6 +75,11 @@ def call_with_limit(function: Callable[[], _T], seconds: float) -> _T:
             return function()
     except _Timeout:
         raise TimeoutError from None
+
+
+def get_remaining_seconds() -> float:
+    """Return the time that is left of the running `call_with_limit`, or infinity."""
+    return (hasattr(signal, "getitimer") and signal.getitimer(signal.ITIMER_REAL)[0]) or math.inf
 
 
 @contextmanager

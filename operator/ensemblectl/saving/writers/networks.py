@@ -24,7 +24,7 @@ from ensemblectl.messages import note, show_notes
 from ensemblectl.saving.packing.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.module_state import preserve_module
-from ensemblectl.saving.running.prober import call_with_limit
+from ensemblectl.saving.running.prober import call_with_limit, get_remaining_seconds
 from ensemblectl.saving.writers.causes import add_user_line
 from ensemblectl.saving.writers.guards import add_guard_examples
 from ensemblectl.saving.writers.loops import has_fixed_lengths
@@ -88,8 +88,9 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
     for label, write in (slow_writers | {"as a torch.export program": _export_program}).items():
         if attempts.is_hopeless:
             return
+        seconds = min(attempts.seconds, get_remaining_seconds())
         with show_notes():
-            note(f"exporting '{task.model.name}' {label}, for at most {attempts.seconds:.0f} s ...")
+            note(f"exporting '{task.model.name}' {label}, for at most {seconds:.0f} s ...")
         yield partial(attempts.run, write)
 
 

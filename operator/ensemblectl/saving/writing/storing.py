@@ -78,7 +78,7 @@ def store_member(
         causes.append(str(error))
     cause = "; ".join(list(dict.fromkeys(causes))[:_MAX_CAUSES]) or "it is a Python callable"
     if plain.definition.project is not None and task.model.original is not stand_for_workers:
-        raise UnsuitableError(cause)
+        raise UnsuitableError(cause if causes else "no format with engines reproduces its calls")
     stored = _add_precision(_write_python_member(task), task.model)
     if task.model.original is stand_for_workers:
         return stored

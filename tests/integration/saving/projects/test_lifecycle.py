@@ -100,8 +100,13 @@ def test_project_that_cannot_run_names_the_cause_and_writes_nothing(tmp_path, so
     assert not (tmp_path / "saved").exists()
 
 
-def test_result_that_depends_on_a_secret_stops_save(tmp_path):
-    source = "import dotenv\ndef predict(record): return len(dotenv.dotenv_values('.env')['API_KEY'])"
+def test_result_that_depends_on_a_secret_stops_save_although_it_is_named_like_a_duration(tmp_path):
+    source = """
+        import dotenv
+
+        def predict(record):
+            return {"delivery_time": 1.5 * len(dotenv.dotenv_values(".env")["API_KEY"]), "unit": "min"}
+        """
     Project(tmp_path / "project").write({"infer.py": source, ".env": "API_KEY=abc"})
     with pytest.raises(SaveError, match=r"(?s)another result.*--include \.env"):
         ensemblectl.save(tmp_path / "saved", predict="infer:predict", data=RECORDS[:2], project=tmp_path / "project")

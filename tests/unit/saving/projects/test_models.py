@@ -15,6 +15,8 @@ import numpy as np
 import pytest
 import torch
 from sklearn.ensemble import RandomForestRegressor
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import FunctionTransformer
 
 from ensemble_runtime.functions.layout import ModelIdentity
 from ensemble_runtime.functions.predict import recognition
@@ -92,6 +94,18 @@ def test_outermost_models_are_found_and_a_reused_one_gets_no_member(tmp_path):
             reused(torch.ones(1, 2))
     obstacles = {name: model.obstacle for name, model in finder.list_models("infer").items()}
     assert obstacles == {"forest": None, "network": None, "reused": "the function changes its weights or its settings"}
+
+
+def double(rows):
+    return 2 * rows
+
+
+def test_pipeline_with_own_code_is_no_member_but_its_last_step_is(tmp_path):
+    pipeline = make_pipeline(FunctionTransformer(double), fit_forest())
+    finder = ModelFinder(tmp_path)
+    with finder.observe():
+        pipeline.predict(np.eye(4))
+    assert [found.model for found in finder.list_models("infer").values()] == [pipeline[-1]]
 
 
 def test_models_are_named_after_the_variables_and_keys_that_hold_them():

@@ -154,6 +154,8 @@ def _describe_form(arguments: Flat) -> Hashable:
 
 def _choose_model(model: Model, call: PlannedCall, exchanges: Sequence[Exchange]) -> Model | None:
     """Return the model itself, which has engines, if its usual call is this one. Otherwise return its method."""
+    if model.kind is Kind.KERAS and call.method == "predict":
+        model = replace(model, method=call.method)
     if _is_usual_call(model, call, exchanges[0][0]) and _reproduces(model, exchanges):
         return model
     method = getattr(model.original, call.method)

@@ -21,6 +21,7 @@ from ensemblectl.saving.running.plain import PlainEnsemble
 
 _MAX_RECORDS = 128
 _REPETITIONS = 16
+_SLOW_RUNS = 3
 _REPETITION_SECONDS = 10.0
 
 
@@ -56,7 +57,11 @@ def run_reference(
     budget = SampleBudget()
     for row in range(count):
         progress.show(f"running plain Python: {row:,} of {count:,} records")
-        results += compute(sample.take([row]))
+        try:
+            results += compute(sample.take([row]))
+        except SaveError as error:
+            error.args = (f"{error}, for record {sample.positions[row] + 1}",)
+            raise
         reference = reference.add_varying(varying.find_timestamps(results[-1]))
         if budget.is_spent(len(results), sum(values.nbytes for values in results[-1].values())):
             break
@@ -66,9 +71,13 @@ def run_reference(
         reference = _check_repetition(reference, row, compute(sample.take([row]))[0])
         if time.monotonic() > deadline:
             break
-    if varying.may_have_duration(results[0]):  # a rounded one may have been equal so far
+
+    # A rounded duration may have been equal so far, and only some records may have one.
+    rows = {keys: row for row in reversed(range(len(results))) for keys in varying.list_durations(results[row])}
+    for row in sorted({row for keys, row in rows.items() if keys not in reference.varying})[:_SLOW_RUNS]:
         with varying.slow_down():
-            reference = reference.add_varying(varying.find_varying_keys(results[0], compute(sample.take([0]))[0]))
+            (repeated,) = compute(sample.take([row]))
+        reference = reference.add_varying(varying.find_varying_keys(results[row], repeated))
     return reference
 
 

@@ -16,6 +16,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import numpy as np
+
 from ensemble_runtime.tables.json_values import list_json_leaves
 from ensemblectl.saving.packing.user_code import is_user_source
 from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
@@ -31,7 +33,10 @@ _CALL_WORDS = _DURATION_WORDS | {
     "at", "cache", "cached", "calls", "correlation", "counter", "date", "datetime", "guid", "host", "hostname", "now",
     "pid", "request", "requests", "served", "timestamp", "trace", "ts", "uuid",
 }
+_PROCESS_WORDS = frozenset(("elapsed", "guid", "host", "hostname", "pid", "took", "uptime", "uuid"))
+_LOADING_WORDS = frozenset(("init", "load", "startup", "warmup"))
 # fmt: on
+_ROUNDING = 1e-5
 _GENERATED_ID = re.compile(r"(?=.*\d)[\w:.+-]{6,}")
 _UUID_OR_TIME = re.compile(r".*([0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}|\d\d:\d\d:\d\d).*", re.IGNORECASE)
 _RECENT_SECONDS = 600
@@ -58,27 +63,44 @@ def _list_words(keys: Keys) -> set[str]:
     return {word.lower() for key in keys for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", key)}
 
 
-def find_varying_keys(result: Result, other: Result, copy_root: Path | None = None) -> list[Keys]:
-    """Return the parts that differ between two results of one record, and that are no prediction.
+def find_varying_keys(result: Result, repeated: Result) -> list[Keys]:
+    """Return the parts that differ between two calls of one function on one record, and that are no prediction."""
+    return _select_differing(result, repeated, _describes_call)
 
-    Args:
-        copy_root: The folder of a project's private copy, in which `other` may name a file.
+
+def find_process_keys(result: Result, other: Result, copy_root: Path | None = None) -> list[Keys]:
+    """Like `find_varying_keys`, for calls in two processes, of which the second may run in a private copy.
+
+    Here a predicted `delivery_time` differs too, if a file or a value is missing, so far fewer names count.
     """
+
+    def describes_process(keys: Keys, value: Any) -> bool:
+        words = _list_words(keys)
+        is_loading_time = bool(words & _LOADING_WORDS) and bool(words & _DURATION_WORDS)
+        names_copy = copy_root is not None and str(copy_root) in str(value)
+        return bool(words & _PROCESS_WORDS) or is_loading_time or names_copy or _is_now(value)
+
+    return _select_differing(result, other, describes_process)
+
+
+def _select_differing(result: Result, other: Result, is_excused: Callable[[Keys, Any], bool]) -> list[Keys]:
     parts = _list_parts(result)
     other_parts = _list_parts(other)
     varying = []
-    for keys in filter(other_parts.__contains__, parts):
-        if _are_equal(parts[keys], other_parts[keys]):
-            continue
-        names_copy = copy_root is not None and str(copy_root) in str(other_parts[keys][0])
-        if keys and (names_copy or _describes_call(keys, other_parts[keys][0])):
+    for keys in filter(other_parts.get, parts):
+        has_same_length = len(parts[keys]) == len(other_parts[keys])
+        is_equal = has_same_length and all(map(_is_equal, parts[keys], other_parts[keys]))
+        if keys and not is_equal and is_excused(keys, other_parts[keys][0]):
             varying.append(keys)
     # Something must remain to be compared.
     return varying if len(varying) < len(parts) else []
 
 
-def _are_equal(values: list[Any], others: list[Any]) -> bool:
-    return json.dumps(values) == json.dumps(others)  # unlike `==`, this takes NaN for NaN
+def _is_equal(value: Any, other: Any) -> bool:
+    """A prediction with a name such as `time` may round differently, and must stay in the comparison."""
+    if isinstance(value, float) and isinstance(other, float):
+        return bool(np.isclose(value, other, rtol=_ROUNDING, atol=0, equal_nan=True))
+    return bool(value == other)
 
 
 def _describes_call(keys: Keys, value: Any) -> bool:
@@ -108,9 +130,9 @@ def _is_now(value: Any) -> bool:
     return is_number and any(abs(value / unit - time.time()) < _RECENT_SECONDS for unit in (1, 1e3, 1e6, 1e9))
 
 
-def may_have_duration(result: Result) -> bool:
-    """Return whether the name of some part suggests a duration."""
-    return any(_list_words(keys) & _DURATION_WORDS for keys in _list_parts(result))
+def list_durations(result: Result) -> list[Keys]:
+    """Return the parts whose names suggest a duration."""
+    return [keys for keys in _list_parts(result) if _list_words(keys) & _DURATION_WORDS]
 
 
 @contextmanager

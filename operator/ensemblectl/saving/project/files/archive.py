@@ -22,7 +22,7 @@ _LARGE_BYTES = 2**20
 _ALWAYS_LARGE_BYTES = 4 * _LARGE_BYTES
 _MAX_PLACEHOLDERS = 1000
 """In one folder."""
-_READABLE_REASONS = (Reason.DATA, Reason.SECRET, Reason.NOTEBOOK, Reason.EXCLUDED, Reason.UNREADABLE)
+_READABLE_REASONS = (Reason.DATA, Reason.SAMPLE, Reason.SECRET, Reason.NOTEBOOK, Reason.EXCLUDED, Reason.UNREADABLE)
 """The code may test whether such a file exists."""
 _GUARDED_REASONS = (Reason.VERSION_CONTROL, Reason.ENVIRONMENT, Reason.SAVED, Reason.UNREADABLE)
 """A library may probe a cache or its credentials, and expects the usual error."""

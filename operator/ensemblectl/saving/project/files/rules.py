@@ -30,6 +30,7 @@ class Reason(StrEnum):
     CREDENTIAL = "credentials"
     SECRET = "files with a secret that were never opened"  # noqa: S105 - it is a description
     DATA = "data that was never opened"
+    SAMPLE = "the sample"
     NOTEBOOK = "notebooks"
     SAVED = "saved ensembles"
     EXCLUDED = "by --exclude"

@@ -132,7 +132,9 @@ class _Selector:
         data_sets = rules.select_data_sets({relative[path]: size for path, size in sizes.items()}, opened)
         reasons: dict[Path, Reason | None] = dict.fromkeys(sizes)
         for path, name in relative.items():
-            if name in data_sets or (path in self._usage.samples and name not in opened):
+            if path in self._usage.samples and name not in opened:
+                reasons[path] = Reason.SAMPLE
+            elif name in data_sets:
                 reasons[path] = Reason.DATA
             elif name not in opened:
                 reasons[path] = rules.classify_unopened_file(name)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -145,6 +146,14 @@ def _is_model(value: Any, function: str) -> bool:
     if "torch" in libraries and isinstance(value, sys.modules["torch"].nn.Module):
         is_layer_or_wrapper = owner.__module__.startswith("torch.") and owner.__name__ not in _TORCH_CONTAINERS
         return function in _TORCH_FUNCTIONS and not is_layer_or_wrapper and next(value.parameters(), None) is not None
-    # The user's own estimator is code around the models that it holds.
-    is_of_library = bool(libraries & _TABULAR_LIBRARIES) and not is_user_module(sys.modules.get(owner.__module__))
-    return is_of_library and function in _TABULAR_METHODS and hasattr(owner, "predict")
+    is_estimator = bool(libraries & _TABULAR_LIBRARIES) and function in _TABULAR_METHODS and hasattr(owner, "predict")
+    return is_estimator and not _has_user_code(value)
+
+
+def _has_user_code(estimator: Any) -> bool:
+    """A member would hold a pickled copy of such code, which has neither the project's files nor its state."""
+    parts = [estimator]
+    with suppress(Exception):  # a booster has no parameters, and an old pickle may lack one
+        parts += estimator.get_params(deep=True).values()
+    modules = {getattr(part if inspect.isfunction(part) else type(part), "__module__", "") for part in parts}
+    return any(is_user_module(sys.modules.get(name)) for name in modules)
