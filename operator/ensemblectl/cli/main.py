@@ -209,7 +209,7 @@ def save(
     exclude: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help="Leave files out. Repeatable.")] = None,
     member: Annotated[
         list[str] | None,
-        typer.Option(metavar="PATTERN", help="Accelerate only these of the models that it finds. Repeatable."),
+        typer.Option(metavar="PATTERN", help="Accelerate only these of the models that it finds, or none. Repeatable."),
     ] = None,
     batched: Annotated[
         bool, typer.Option("--batched", help="The function takes several records, and returns a result for each.")

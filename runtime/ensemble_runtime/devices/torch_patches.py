@@ -17,6 +17,9 @@ _FORWARD_IN_PARALLEL = torch.nn.DataParallel.forward
 _SELECT_GPU = torch.cuda.device.__init__
 _CREATE_AUTOCAST = torch.autocast.__init__
 _SYNCHRONIZE = torch.cuda.synchronize
+_SET_GPU = torch.cuda.set_device
+_RESTORE_STORAGE = torch.serialization.default_restore_location
+_LOAD_SCRIPT: Any = getattr(torch.jit, "load", None)
 _SCRIPT_METHOD: Any = getattr(torch, "ScriptMethod", None)
 """It is None in a torch without TorchScript."""
 _CALL_SCRIPT: Any = None if _SCRIPT_METHOD is None else vars(_SCRIPT_METHOD)["__call__"]
@@ -96,6 +99,26 @@ def _synchronize(device: Any = None) -> None:
         _SYNCHRONIZE(device)
 
 
+def _set_gpu(device: Any) -> None:
+    if _find_mode() is None:
+        _SET_GPU(device)
+
+
+def _restore_storage(storage: Any, location: str) -> Any:
+    """A project loads its checkpoints itself, which name the GPU of their training or of `map_location`."""
+    mode = _find_mode()
+    if mode is not None and location.startswith("cuda"):
+        location = str(mode.device)
+    return _RESTORE_STORAGE(storage, location)
+
+
+def _load_script(file: Any, map_location: Any = None, *args: Any, **kwargs: Any) -> Any:
+    mode = _find_mode()
+    if mode is not None and (mode.device.type == "cpu" or str(map_location).startswith("cuda")):
+        map_location = mode.device
+    return _LOAD_SCRIPT(file, map_location, *args, **kwargs)
+
+
 def _call_script(method: Any, /, *args: Any, **kwargs: Any) -> Any:
     mode = _find_mode()
     if mode is None:
@@ -137,7 +160,10 @@ _REPLACEMENTS: dict[tuple[Any, str], Callable[..., Any]] = {
     (torch.cuda.device, "__init__"): _select_gpu,
     (torch.autocast, "__init__"): _create_autocast,
     (torch.cuda, "synchronize"): _synchronize,
+    (torch.cuda, "set_device"): _set_gpu,
+    (torch.serialization, "default_restore_location"): _restore_storage,
 }
 if _SCRIPT_METHOD is not None:
     _REPLACEMENTS[_SCRIPT_METHOD, "__call__"] = _call_script
+    _REPLACEMENTS[torch.jit, "load"] = _load_script
 _PATCHES = _Patches(_REPLACEMENTS)

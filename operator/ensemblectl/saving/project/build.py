@@ -34,6 +34,7 @@ _PLANNING_SECONDS = 1.5
 """The time of the records from which calls are planned. They run about six more times."""
 _MIN_PLANNED_RECORDS = 4
 _MAX_ROUNDS = 3
+_NO_MEMBER = "none"
 
 
 def build_project(build: BuildRequest) -> SaveReport:
@@ -100,7 +101,7 @@ def _list_obstacles(models: Mapping[str, FoundModel], build: BuildRequest) -> di
     """Return why each model that gets no member runs as it is."""
     patterns = build.request.members
     for pattern in patterns:
-        if not any(_is_chosen(name, [pattern]) for name in models):
+        if pattern != _NO_MEMBER and not any(_is_chosen(name, [pattern]) for name in models):
             found = format_names(models, MAX_MEMBERS) or "none"
             raise ReproductionError(f"--member: got '{pattern}', expected one of the models that were called: {found}")
     obstacles = {}

@@ -70,8 +70,10 @@ def _list_weight_shapes(model: Model) -> list[tuple[int, ...]]:
 
 
 def _describe_architecture(model: Model) -> Hashable:
-    # Two pipelines of one class may have nothing in common, and none is slow to convert.
-    return (type(model.original), *_list_weight_shapes(model)) if model.is_network else model.name
+    if not model.is_network:  # two pipelines may have nothing in common, and none is slow to convert
+        return model.name
+    layers = model.original.modules() if model.kind is Kind.TORCH else model.original._flatten_layers()
+    return *(type(layer).__name__ for layer in layers), *_list_weight_shapes(model)
 
 
 def _compute_limit(models: Sequence[Model]) -> float:

@@ -8,8 +8,10 @@ import os
 import shutil
 import zipfile
 
+import numpy as np
 import pytest
 
+from support.gpu import stub_libraries
 from support.projects import Project
 from support.saving import (
     allow_rounding,
@@ -331,3 +333,54 @@ def test_batched_script_loads_a_pickle_of_its_main_module_in_each_call(tmp_path)
     records = [{"age": 20, "calls": 1}, {"age": 35, "calls": None}, {"age": 50, "calls": 3}, {"age": 70, "calls": 9}]
     with serve(folder / "ensemble.yaml") as (url, _):
         assert predict_concurrently(url, records) == allow_rounding(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("dtype", "placement"), [("float32", "run on CPUs"), ("float16", "run on GPUs")])
+def test_project_keeps_its_gpu_on_the_stub_driver(tmp_path, tmp_path_factory, monkeypatch, dtype, placement):
+    variables = stub_libraries.environment(tmp_path_factory.mktemp("stubs"))
+    # The stub belongs to the machine, so it is installed. `save` would store a package from its source folder.
+    installed = tmp_path_factory.mktemp("machine") / "site-packages"
+    shutil.copytree(stub_libraries.HERE, installed / "support/gpu")
+    shutil.copy(stub_libraries.HERE / "site/sitecustomize.py", installed)
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(installed), os.environ.get("PYTHONPATH")]))
+    project = Project(tmp_path / "project", dict(variables))
+    project.write(
+        {
+            "infer.py": f"""
+                import torch
+
+                def load(name):
+                    fold = torch.nn.Sequential(torch.nn.Linear(2, 3))
+                    fold.load_state_dict(torch.load(name, map_location="cuda"))
+                    return fold.to("cuda", torch.{dtype}).eval()
+
+                folds = [load("0.pt"), load("1.pt")]
+
+                @torch.no_grad()
+                def predict(record):
+                    rows = torch.tensor([record["x"]], dtype=torch.{dtype}).cuda()
+                    return (folds[0](rows) + folds[1](rows))[0].float().cpu().tolist()
+                """
+        }
+    )
+    project.evaluate(
+        """
+        import torch
+        for name in ("0.pt", "1.pt"):
+            torch.save(torch.nn.Sequential(torch.nn.Linear(2, 3)).state_dict(), name)
+        """
+    )
+    records = [{"x": [row / 3, 0.5]} for row in range(4)]
+    project.write_records("records.jsonl", records)
+    expected = project.predict(records)
+    assert f"the workers {placement}" in project.save(tmp_path / "saved")
+    shutil.rmtree(project.root)
+
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with serve(tmp_path / "saved/ensemble.yaml") as (url, _):
+        wait_for_engines(url)  # this stub has no ONNX Runtime, so the members of CPU workers run in place
+        np.testing.assert_allclose(predict_concurrently(url, records), expected, atol=5e-3)
+        assert sum_metric(url, "ensemble_transform_original_calls_total") == 0
+        assert (sum_metric(url, "ensemble_cell_rows_total") > 0) == (dtype == "float32")

@@ -117,7 +117,7 @@ def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: 
         moved = f"its own operators ({operators}; {use.own_values:,} values a record), and {moved},"
     warnings.append(
         f"function 'predict': {moved} move from the GPU to the CPU; to keep all on the GPU, without batches across "
-        "records, pass no `members`"
+        f"records, pass {'no `members`' if observation.plain.definition.project is None else '--member none'}"
     )
     names = format_names(sorted(use.models))
     placement = f"the workers run on CPUs, and the calls of {names} go to cells, which batch them on GPUs"

@@ -93,6 +93,9 @@ class _Scope:
             *map(Path, _SYSTEM_FOLDERS),
             *(Path(each, name) for each in prefixes for name in _PREFIX_FOLDERS),
         ]
+        # A driver or a library of this machine must not travel, even if the code has named it.
+        libraries = filter(None, os.environ.get("LD_LIBRARY_PATH", "").split(":"))
+        self._library_folders = set(map(Path, libraries))
         home = Path.home()
         cache = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
         self._shared = {*map(Path, _SHARED_FOLDERS), *map(Path, prefixes), *self._system, cache}
@@ -104,6 +107,7 @@ class _Scope:
         is_installed = not _INSTALLED_PARTS.isdisjoint(path.parts) or path.is_relative_to(self._stdlib)
         is_of_machine = any(map(path.is_relative_to, _MACHINE_FOLDERS))
         is_of_machine |= path.parent == Path("/etc") and path.name in _MACHINE_FILES
+        is_of_machine |= path.parent in self._library_folders and ".so" in path.suffixes
         if is_installed or is_of_machine or is_own_file(path) or path in self._ignored:
             return False
         if path.is_relative_to(self._root) or self._is_temporary(path):

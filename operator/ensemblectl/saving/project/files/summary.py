@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ensemblectl.messages import format_names
+from ensemblectl.saving.project.files.elsewhere import HUB_REPOSITORY_PREFIX
 from ensemblectl.saving.project.files.environment import Variables
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import Selection
@@ -20,12 +21,18 @@ def describe_selection(selection: Selection, root: Path, elsewhere: Collection[P
     size = sum(selection.stored.values()) / 2**20
     lines = [f"stored {len(selection.stored):,} files of the project ({size:,.1f} MiB)"]
     if elsewhere:
-        lines.append(f"stored from elsewhere: {format_names(sorted(map(str, elsewhere)))}")
+        lines.append(f"stored from elsewhere: {format_names(sorted(set(map(_name_origin, elsewhere))))}")
     for reason in Reason:
         names = list(_list_names(selection, reason, root))
         if names:
             lines.append(f"left out, {reason}: {format_names(names)}")
     return lines
+
+
+def _name_origin(path: Path) -> str:
+    """A model of Hugging Face has several folders, and its name says more than they do."""
+    repositories = [part for part in path.parts if part.startswith(HUB_REPOSITORY_PREFIX)]
+    return repositories[0].removeprefix(HUB_REPOSITORY_PREFIX).replace("--", "/") if repositories else str(path)
 
 
 def _list_names(selection: Selection, reason: Reason, root: Path) -> Iterator[str]:

@@ -26,6 +26,8 @@ _TORCH_FUNCTIONS = ("_wrapped_call_impl", "forward")
 _TABULAR_METHODS = ("predict", "predict_proba", "decision_function")
 _FUNCTIONS = frozenset((*ROUTED_METHODS, *_TORCH_FUNCTIONS))
 _TABULAR_LIBRARIES = frozenset(("catboost", "lightgbm", "sklearn", "xgboost"))
+_WRAPPER_PACKAGES = ("torch.", "sentence_transformers.")
+"""Their modules are single layers, or wrap a network that is found within them."""
 _TORCH_CONTAINERS = ("Sequential", "RecursiveScriptModule", "TopLevelTracedModule")
 
 
@@ -144,7 +146,7 @@ def _is_model(value: Any, function: str) -> bool:
     for name in libraries & {"keras", "tf_keras"}:
         return isinstance(value, sys.modules[name].Model) and function not in _TORCH_FUNCTIONS
     if "torch" in libraries and isinstance(value, sys.modules["torch"].nn.Module):
-        is_layer_or_wrapper = owner.__module__.startswith("torch.") and owner.__name__ not in _TORCH_CONTAINERS
+        is_layer_or_wrapper = owner.__module__.startswith(_WRAPPER_PACKAGES) and owner.__name__ not in _TORCH_CONTAINERS
         return function in _TORCH_FUNCTIONS and not is_layer_or_wrapper and next(value.parameters(), None) is not None
     is_estimator = bool(libraries & _TABULAR_LIBRARIES) and function in _TABULAR_METHODS and hasattr(owner, "predict")
     return is_estimator and not _has_user_code(value)
