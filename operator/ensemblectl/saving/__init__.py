@@ -8,6 +8,6 @@ and only then replaces the folder's content:
 
 1. `reading` reads the arguments.
 2. `observing` runs the user's code on the sample, with `running`, and derives its `tensors`.
-3. `writing` stores the members with `writers`, the functions with `packing`, and the manifest.
+3. `writing` stores the members in their `formats`, the functions with `packing`, and the manifest.
 4. `checking` serves the result.
 """

@@ -23,12 +23,13 @@ from ensemblectl.saving.checking.isolation import list_isolation_warnings
 from ensemblectl.saving.checking.remedies import verify_draft
 from ensemblectl.saving.checking.succession import find_restart_cause, read_widths
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.formats.acceleration import describe_acceleration
 from ensemblectl.saving.observing.arguments import Arguments
 from ensemblectl.saving.observing.cases import StoredCases, list_cases
 from ensemblectl.saving.observing.clock import have_expired
 from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.predict.observation import observe_predict
-from ensemblectl.saving.observing.stages import observe_stages
+from ensemblectl.saving.observing.separate import observe_separate_functions
 from ensemblectl.saving.packing.capture.findings import Captures, collect_captures, get_captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
@@ -37,7 +38,6 @@ from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.running.user_state import preserve_user_state
 from ensemblectl.saving.tensors.limits import list_limits
 from ensemblectl.saving.tensors.padding import describe_paddings
-from ensemblectl.saving.writers.acceleration import describe_acceleration
 from ensemblectl.saving.writing.background import write_background
 from ensemblectl.saving.writing.direct.rewrite import drop_transform
 from ensemblectl.saving.writing.folder import GENERATED, MANIFEST, ORIGINALS, draft_folder
@@ -77,7 +77,7 @@ def save_arguments(
         with _explaining_manifest_limits():
             if definition.predict is None:
                 check_names([model.member for model in definition.models])
-                observation = observe_stages(workspace, definition, arguments.weighting)
+                observation = observe_separate_functions(workspace, definition, arguments.weighting)
             else:
                 observation = observe_predict(workspace, definition, cleanup)
                 observation = replace(observation, has_list_records=arguments.has_list_records)

@@ -62,7 +62,7 @@ class MemberLimits:
     def __init__(self, arena: Arena) -> None:
         config = arena.config
         self.apply_before_transforms = collects_requests(config.transforms or ()) or can_group_records(config)
-        """Whether the transform stage collects the requests, so that their rows must not wait a second time."""
+        """Whether the transform dispatcher collects the requests, so that their rows must not wait a second time."""
         self._arena = arena
         self._limits: CollectionLimits | None = None
         self._expires = -math.inf if has_plain_requests(config) else math.inf

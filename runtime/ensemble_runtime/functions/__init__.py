@@ -10,9 +10,9 @@ records how each value maps to tensors. The sample of `save` has chosen it, so i
 `sent_records` passes any record in, `result_writer` any result out, and the user's models compute what `rows` cannot
 hold.
 
-`archive` holds the layout beside the pickled code. In a transform worker, `stages` runs preprocessing with `combine` or
-`postprocess`, and `predict` a function that calls its models itself. `member` runs a model that could not be exported.
-`results` reads the stored results of release 0.6.0, which `verification` has replaced.
+`archive` holds the layout beside the pickled code. In a transform worker, `separate` runs preprocessing with `combine`
+or `postprocess`, and `predict` a function that calls its models itself. `member` runs a model that could not be
+exported. `results` reads the stored results of release 0.6.0, which `verification` has replaced.
 
 Saved folders are stored data: the layout, the archive's entries, and the names that pickles and generated members
 import from this package must stay readable.

@@ -32,7 +32,7 @@ from ensemble_runtime.gateway.response import Response, ResponseTemplate, error_
 from ensemble_runtime.gateway.service import InferenceService
 
 if TYPE_CHECKING:
-    from ensemble_runtime.dispatch.stage.leases import ItemLease
+    from ensemble_runtime.dispatch.transforms.leases import ItemLease
 
 _REJECT_MARGIN_SECONDS = 0.1
 """A queued request is rejected this long before its timeout."""

@@ -50,7 +50,7 @@ from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 if TYPE_CHECKING:
-    from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline
+    from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline
     from ensemble_runtime.gateway.grpc.server import GrpcPort
 
 _SWEEP_SECONDS = 1.0
@@ -270,7 +270,7 @@ def _start_prediction_log(service: InferenceService, watcher: VersionWatcher | N
     from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger
 
     if config.transforms:
-        assert watcher is not None  # it connects the transform stage to the members
+        assert watcher is not None  # it connects the transform dispatcher to the members
         service.prediction_log = ItemLogger(config, settings, service.counters, watcher.get_current_version)
     else:
         service.prediction_log = PredictionLogger(config, settings, service.counters)
@@ -360,12 +360,12 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         loop.add_signal_handler(signal.SIGTERM, stop.set)
         is_shard = arena.config.shard is not None  # its head has nowhere else to connect
         loop.add_signal_handler(signal.SIGUSR1, (lambda: None) if is_shard else closing.set)
-        stage = None
+        dispatcher = None
         if arena.config.transforms:
-            from ensemble_runtime.dispatch.stage.pipeline import TransformStage  # imported on demand
+            from ensemble_runtime.dispatch.transforms.pipeline import TransformDispatcher  # imported on demand
 
-            stage = TransformStage(arena, doorbells.transforms[gateway], loop, gateway)
-        watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway, stage)
+            dispatcher = TransformDispatcher(arena, doorbells.transforms[gateway], loop, gateway)
+        watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway, dispatcher)
         async with _checking_results(arena, watcher, gateway):
             await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
 

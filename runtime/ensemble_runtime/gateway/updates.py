@@ -24,7 +24,7 @@ from ensemble_runtime.supervise.training_versions import (
 )
 
 if TYPE_CHECKING:
-    from ensemble_runtime.dispatch.stage.pipeline import TransformStage
+    from ensemble_runtime.dispatch.transforms.pipeline import TransformDispatcher
     from ensemble_runtime.gateway.analysis import Mirror
 
 _POLL_SECONDS = 0.1
@@ -33,9 +33,11 @@ _POLL_SECONDS = 0.1
 class VersionWatcher:
     """Follows the published versions, and acknowledges when the gateway has no request of a retired one."""
 
-    def __init__(self, arena: Arena, batcher: Batcher, gateway: int, stage: TransformStage | None = None) -> None:
+    def __init__(
+        self, arena: Arena, batcher: Batcher, gateway: int, dispatcher: TransformDispatcher | None = None
+    ) -> None:
         self._arena = arena
-        self._stage = stage
+        self._dispatcher = dispatcher
         self._batcher = batcher
         self._gateway = gateway
         self._sequence = arena.versions.sequence
@@ -52,9 +54,9 @@ class VersionWatcher:
         self._service = service
         service.list_version_mismatches = self._list_version_mismatches
         self._start_explainer(self._versions.current)
-        if self._stage is not None:
-            self._stage.on_capacity = service.queue.admit
-            self._stage.before_submit = self._sample_inputs
+        if self._dispatcher is not None:
+            self._dispatcher.on_capacity = service.queue.admit
+            self._dispatcher.before_submit = self._sample_inputs
         if self._versions.state is not None:
             service.use_pipeline(self.pipeline, self._versions.current.id)
             service.refresh_version, service.read_update_state = self.refresh, self.read_state
@@ -102,8 +104,8 @@ class VersionWatcher:
         from ensemble_runtime.gateway.analysis import RowMirror  # imported on demand
         from ensemble_runtime.gateway.items.analysis import ItemMirror, needs_whole_requests
 
-        if self._stage is not None and needs_whole_requests(versions):
-            return ItemMirror(self._service, self._arena, self._batcher, versions, self._gateway, self._stage)
+        if self._dispatcher is not None and needs_whole_requests(versions):
+            return ItemMirror(self._service, self._arena, self._batcher, versions, self._gateway, self._dispatcher)
         return RowMirror(self._service, self._arena, self._batcher, versions, self._gateway)
 
     def _start_explainer(self, version: LiveVersion) -> None:
@@ -120,7 +122,7 @@ class VersionWatcher:
 
     def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Lease]:
         rows = self._create_row_pipeline(versions, is_first=is_first)
-        pipeline = rows if self._stage is None else self._stage.wrap(rows, versions.current.worker_set)
+        pipeline = rows if self._dispatcher is None else self._dispatcher.wrap(rows, versions.current.worker_set)
         # The gateway passes back only the leases that it received, and all versions have the same type of lease.
         return cast("Pipeline[Lease]", pipeline)
 
@@ -150,4 +152,4 @@ class VersionWatcher:
         """Return whether a request may still submit rows to a retired version, although it holds none now."""
         if any(explainer.has_earlier_requests(self.pipeline) for explainer in self._explainers):
             return True
-        return self._stage is not None and self._stage.has_earlier_requests()
+        return self._dispatcher is not None and self._dispatcher.has_earlier_requests()

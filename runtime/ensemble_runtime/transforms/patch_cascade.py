@@ -15,10 +15,10 @@ class PatchCascade(Transform[PatchCascadeOptions]):
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`."""
-        return _Stages(item, self.context.members[0], self.options)
+        return _SeparateFunctions(item, self.context.members[0], self.options)
 
 
-class _Stages(Split):
+class _SeparateFunctions(Split):
     count = 2
 
     def __init__(self, patch: Tensors, first_member: str, options: PatchCascadeOptions) -> None:

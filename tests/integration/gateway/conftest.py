@@ -233,7 +233,7 @@ class ArrayItemLease:
 
 
 class ArrayItemPipeline(ArrayPipeline):
-    """A fake transform stage. `transform` maps an item to its result, or to the outcome of a failure."""
+    """A fake transform dispatcher. `transform` maps an item to its result, or to the outcome of a failure."""
 
     transform: Callable[[dict[str, Any]], dict[str, Any] | Outcome]
 

@@ -28,7 +28,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import UNSENT, RowLease
 from ensemble_runtime.dispatch.port import CellStatus, Outcome, RequestOptions
-from ensemble_runtime.dispatch.stage.pipeline import TransformStage
+from ensemble_runtime.dispatch.transforms.pipeline import TransformDispatcher
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -79,7 +79,7 @@ class Client:
     """Number of gateway starts so far, including this one."""
     files: Path
     sent: int = field(default=0)
-    stage: TransformStage | None = None
+    dispatcher: TransformDispatcher | None = None
     """Set if the ensemble has transforms."""
     last_lease: RowLease | None = None
 
@@ -202,7 +202,7 @@ def main(config: str, files: str, script_file: str, script: str, arguments: tupl
         clock = Clock(loop)
         client = Client(Batcher(arena, doorbells, clock), clock, outbox, len((folder / "lives").read_text()), folder)
         if arena.config.transforms:
-            client.stage = TransformStage(arena, doorbells.transforms[0], loop)
+            client.dispatcher = TransformDispatcher(arena, doorbells.transforms[0], loop)
         try:
             # A restarted gateway may find cells that are restarting too.
             await client.until(lambda: all(cell.state == "Ready" for cell in client.batcher.health().cells))

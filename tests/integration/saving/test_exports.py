@@ -15,7 +15,7 @@ import ensemblectl
 from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.devices.placement import apply_placement
 from ensemblectl.manifest_file import read_manifest
-from ensemblectl.saving.writers import networks
+from ensemblectl.saving.formats import networks
 
 ROWS = np.random.default_rng(0).normal(size=(8, 4)).astype(np.float32)
 

@@ -17,7 +17,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import read_archive
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck
-from ensemblectl.saving.writers import guards
+from ensemblectl.saving.formats import guards
 
 RECORDS = [{"x": row} for row in np.random.default_rng(0).normal(0, 3, (4, 4)).astype(np.float32)]
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.dispatch.port import RequestOptions
-from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
-from ensemble_runtime.dispatch.stage.tasks import Task, TaskState
+from ensemble_runtime.dispatch.transforms.admission import MemoryAdmission
+from ensemble_runtime.dispatch.transforms.tasks import Task, TaskState
 
 BUDGET = 100
 

@@ -11,8 +11,8 @@ import pytest
 from ensemble_runtime.dispatch.collection_limits import derive_limits
 from ensemble_runtime.dispatch.collector import MAX_WAIT_SECONDS, REFILL_SECONDS, CollectionLimits, RequestCollector
 from ensemble_runtime.dispatch.port import RequestOptions
-from ensemble_runtime.dispatch.stage.batching import JobBatcher, JobCollector
-from ensemble_runtime.dispatch.stage.tasks import Job
+from ensemble_runtime.dispatch.transforms.batching import JobBatcher, JobCollector
+from ensemble_runtime.dispatch.transforms.tasks import Job
 from ensemble_runtime.engines.call_cost import CallCost
 from support.stepped_pipeline import make_config
 

@@ -7,10 +7,10 @@ import pytest
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import COMPLETE, RequestOptions
-from ensemble_runtime.dispatch.stage.groups import RecordGrouper
-from ensemble_runtime.dispatch.stage.leases import ItemFormat, ItemLease, TaskResult
-from ensemble_runtime.dispatch.stage.tasks import Job, Task
-from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
+from ensemble_runtime.dispatch.transforms.groups import RecordGrouper
+from ensemble_runtime.dispatch.transforms.leases import ItemFormat, ItemLease, TaskResult
+from ensemble_runtime.dispatch.transforms.tasks import Job, Task
+from ensemble_runtime.dispatch.transforms.workers import TaskQueue, WorkerConnection
 from ensemble_runtime.gateway.items.record_parser import RecordParser
 from ensemble_runtime.gateway.items.result_encoder import ResultEncoder
 

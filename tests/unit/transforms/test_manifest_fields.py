@@ -105,5 +105,9 @@ def test_shadow_changes_in_place_unless_a_transform_knows_the_members(is_batched
 def test_a_server_imports_the_stage_only_if_it_has_transforms() -> None:
     script = "import sys, ensemble_runtime.gateway.server, ensemble_runtime.supervise.supervisor; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()
-    prefixes = ("ensemble_runtime.dispatch.stage", "ensemble_runtime.workers.transform", "ensemble_runtime.transforms")
+    prefixes = (
+        "ensemble_runtime.dispatch.transforms",
+        "ensemble_runtime.workers.transform",
+        "ensemble_runtime.transforms",
+    )
     assert [module for module in modules if module.startswith(prefixes)] == []

@@ -1,1 +1,1 @@
-"""Turns `predict`, or separate functions (`stages`), into an `observation`. It rejects what no server can reproduce."""
+"""Turns `predict`, or `separate` functions, into an `observation`. It rejects what no server can reproduce."""

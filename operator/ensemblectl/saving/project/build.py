@@ -16,6 +16,7 @@ from ensemble_runtime.functions.project.loading import load_project
 from ensemblectl.messages import format_names
 from ensemblectl.saving.checking.isolation import isolate_checks
 from ensemblectl.saving.errors import ReproductionError, SaveError, UnconvertedError
+from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
 from ensemblectl.saving.observing.predict.varying import find_process_keys
@@ -28,7 +29,6 @@ from ensemblectl.saving.reading.project import ImportedProject
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.plain import PlainEnsemble
-from ensemblectl.saving.writers.stored import CAUSE_CHARACTERS
 
 _PLANNING_SECONDS = 1.5
 """The time of the records from which calls are planned. They run about six more times."""

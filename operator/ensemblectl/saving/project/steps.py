@@ -13,6 +13,7 @@ from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJE
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.saving.checking.succession import read_spec
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError
+from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results
 from ensemblectl.saving.observing.predict.varying import find_process_keys
@@ -23,7 +24,6 @@ from ensemblectl.saving.project.processes import run_step
 from ensemblectl.saving.project.storing import ProjectFiles, store_project
 from ensemblectl.saving.project.survey import survey_project
 from ensemblectl.saving.report import SaveReport
-from ensemblectl.saving.writers.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.writing.folder import DRAFT_PREFIX
 from ensemblectl.saving.writing.settings.argument import read_argument
 

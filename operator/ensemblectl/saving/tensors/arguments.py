@@ -22,6 +22,7 @@ from ensemble_runtime.tables.frames import list_categories
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.authoring.columns import EXAMPLE_ROWS, TypedColumn, choose_max_bytes
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.formats.tabular import list_category_columns
 from ensemblectl.saving.reading.columns import (
     assign_tensors,
     declare_infinity,
@@ -35,7 +36,6 @@ from ensemblectl.saving.reading.definition import Definition, Kind, Model, make_
 from ensemblectl.saving.running.plain import Flat, is_table
 from ensemblectl.saving.tensors.matrices import describe_matrix
 from ensemblectl.saving.tensors.row_sizes import VariableAxes
-from ensemblectl.saving.writers.tabular import list_category_columns
 
 _CATEGORIES_SUFFIX = "categories"
 """Ends the name of a tensor with short texts. Every row reserves the limit of each text, so they are kept apart."""

@@ -14,8 +14,8 @@ from ensemble_runtime.backends.trees.booster_steps import MAX_DENSE_FEATURES
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.functions.layout import SPARSE_SUFFIXES, EnsembleLayout, Form, Leaf, Matrix
 from ensemble_runtime.functions.structures import find_form, to_array
+from ensemblectl.saving.formats.tabular import has_dense_trees, list_features
 from ensemblectl.saving.reading.definition import Definition, Kind, Model
-from ensemblectl.saving.writers.tabular import has_dense_trees, list_features
 
 _DENSE_CAPACITIES = (64, 256, 1024, 2048, MAX_DENSE_FEATURES)
 _DENSE_GROWTH = 1.25

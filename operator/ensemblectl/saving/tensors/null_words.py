@@ -12,10 +12,10 @@ from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.frame_columns import Column
 from ensemblectl.authoring.columns import list_literal_values
+from ensemblectl.saving.formats.tabular import list_features
 from ensemblectl.saving.reading.definition import Kind
 from ensemblectl.saving.reading.sample import to_frame
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers.tabular import list_features
 
 
 def add_literal_values(signature: Signature, data: Any) -> Signature:

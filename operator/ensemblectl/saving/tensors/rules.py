@@ -18,12 +18,12 @@ from ensemble_runtime.members.postprocess import sigmoid, softmax
 from ensemble_runtime.transforms.base import Array
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.formats.tabular import is_classifier
 from ensemblectl.saving.reading.definition import Model, is_proxy
 from ensemblectl.saving.reading.sample import encode_texts
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
 from ensemblectl.saving.tensors.outputs import MemberOutputs, are_distributions, declare_outputs
 from ensemblectl.saving.tensors.unbatched.arrangement import arrange_runs
-from ensemblectl.saving.writers.tabular import is_classifier
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,9 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 
 from ensemblectl.saving.errors import UnconvertedError
+from ensemblectl.saving.formats.stored import StoredMember, UnsuitableError
 from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.running.prober import call_with_limit
-from ensemblectl.saving.writers.stored import StoredMember, UnsuitableError
 
 ARCHITECTURE_SECONDS = 20.0
 """For all models of one architecture together."""

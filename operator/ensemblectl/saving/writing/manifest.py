@@ -17,9 +17,9 @@ from ensemble_runtime.functions.result_values import is_whole_result
 from ensemble_runtime.functions.values import has_names
 from ensemble_runtime.storage.cache import fetch
 from ensemblectl.authoring import manifest
+from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers.stored import StoredMember
 
 _HEADING = "# Written by ensemblectl.save."
 _CODE_NOTICE = "It runs your own code, which a cluster must allow."

@@ -34,7 +34,7 @@ def _write_originals(folder: Path, models: Sequence[Model], digests: Mapping[str
             write_entries(archive, f"{index}/", pickled.header, layout, pickled.content)
 
 
-def write_stage_originals(
+def write_originals(
     folder: Path, definition: Definition, members: Sequence[Mapping[str, Any]], warnings: list[str]
 ) -> dict[str, Any] | None:
     """Return the entry of the file for `combine` or `postprocess`, or None. `members` are those of the manifest.

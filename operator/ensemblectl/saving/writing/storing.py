@@ -19,6 +19,11 @@ from ensemble_runtime.functions.predict.whole import stand_for_workers
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors
+from ensemblectl.saving.formats import tabular
+from ensemblectl.saving.formats.causes import describe_failure
+from ensemblectl.saving.formats.onnx_files import write_keras
+from ensemblectl.saving.formats.sizes import list_other_sizes, run_examples
+from ensemblectl.saving.formats.stored import NOT_ACCELERATED, Example, StoredMember, Task, UnsuitableError
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.reading.gpu_state import read_tf32_flags
@@ -26,11 +31,6 @@ from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.prober import Prober, silence_output
 from ensemblectl.saving.tensors.padding import list_padded_rows
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers import tabular
-from ensemblectl.saving.writers.causes import describe_failure
-from ensemblectl.saving.writers.onnx_files import write_keras
-from ensemblectl.saving.writers.sizes import list_other_sizes, run_examples
-from ensemblectl.saving.writers.stored import NOT_ACCELERATED, Example, StoredMember, Task, UnsuitableError
 from ensemblectl.saving.writing.gpu_settings import choose_precision
 
 _NETWORK_EXAMPLES = 8
@@ -113,7 +113,7 @@ def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
         raise UnsuitableError("it computes in BF16, to which ONNX Runtime cannot convert a graph")
     if task.model.kind is Kind.TORCH:
         try:
-            from ensemblectl.saving.writers import networks  # it imports torch
+            from ensemblectl.saving.formats import networks  # it imports torch
         except ImportError as error:
             raise UnsuitableError(f"this version of torch lacks what the exporters need: {error}") from error
         return networks.list_writers(task)

@@ -15,17 +15,17 @@ from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Form,
 from ensemble_runtime.tables.frames import has_pandas_values
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names
+from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.observing.observation import Observation
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.tensors.matrices import has_sparse_rows
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers.stored import StoredMember
 from ensemblectl.saving.writing.conversion import convert_models
 from ensemblectl.saving.writing.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
 from ensemblectl.saving.writing.manifest import build_spec, describe_file, format_manifest, hash_file
-from ensemblectl.saving.writing.originals import write_stage_originals
+from ensemblectl.saving.writing.originals import write_originals
 from ensemblectl.saving.writing.project_files import write_project_files
 from ensemblectl.saving.writing.samples import build_samples
 from ensemblectl.saving.writing.storing import store_member
@@ -113,7 +113,7 @@ class FolderWriter:
         has_fixed_sizes = has_only_estimators and not has_sparse_rows(self.signature.layout)
         if self.signature.is_batched or definition.combine is None or has_fixed_sizes:
             return None
-        return write_stage_originals(self.folder, definition, members, warnings)
+        return write_originals(self.folder, definition, members, warnings)
 
     def _write_functions(self, members: Sequence[StoredMember], warnings: list[str]) -> dict[str, Any]:
         definition = self.observation.plain.definition

@@ -30,8 +30,8 @@ from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stacking import add_stacking
-from ensemble_runtime.dispatch.stage.leases import Item, ItemLease
-from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline, TransformStage
+from ensemble_runtime.dispatch.transforms.leases import Item, ItemLease
+from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline, TransformDispatcher
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.live_agreement import MirrorResult
 from ensemble_runtime.evaluation.result_agreement import read_result
@@ -149,13 +149,13 @@ class ItemMirror(Mirror):
         batcher: Batcher,
         versions: Versions,
         gateway: int,
-        stage: TransformStage,
+        dispatcher: TransformDispatcher,
     ) -> None:
         super().__init__(service, arena, versions, gateway)
         assert versions.candidate is not None
-        self._stage = stage
+        self._dispatcher = dispatcher
         self._pipelines = [
-            ItemPipeline(stage, add_stacking(batcher.at(version)), version.worker_set)
+            ItemPipeline(dispatcher, add_stacking(batcher.at(version)), version.worker_set)
             for version in (versions.current, versions.candidate)
         ]
         self._keeps_outputs = keeps_outputs(arena.config)
@@ -163,7 +163,9 @@ class ItemMirror(Mirror):
         self._has_last_function = functions is not None and functions.outputs is not None
         self._varying_results = () if functions is None else functions.varying_results
         self._list_varying_keys = cache(partial(list_varying_keys, arena.config))
-        self._batch_items = min(self._max_rows, stage.max_items) if is_batched(arena.config.transforms or ()) else 1
+        self._batch_items = (
+            min(self._max_rows, dispatcher.max_items) if is_batched(arena.config.transforms or ()) else 1
+        )
         self._items: list[Item] = []
         self._held_bytes = 0
         """The size of the requests to whose memory `_items` refer."""
@@ -172,7 +174,7 @@ class ItemMirror(Mirror):
         self._request_seconds = math.inf
 
     def _set_sampling(self, *, is_enabled: bool) -> None:
-        self._stage.on_answered = self._sample if is_enabled else None
+        self._dispatcher.on_answered = self._sample if is_enabled else None
 
     def _sample(self, lease: ItemLease) -> None:
         is_full = len(self._items) >= MAX_ROWS or self._held_bytes >= MAX_BYTES
@@ -182,7 +184,7 @@ class ItemMirror(Mirror):
         count = min(lease.rows, MAX_ROWS - len(self._items))
         self._items += map(lease.view_item, random.sample(range(lease.rows), count))
         self._held_bytes += lease.size
-        self._client_items = max(self._client_items, lease.rows + self._stage.count_client_items())
+        self._client_items = max(self._client_items, lease.rows + self._dispatcher.count_client_items())
         self._has_rows.set()
 
     async def _analyze_sample(self) -> None:
@@ -236,8 +238,8 @@ class ItemMirror(Mirror):
 
     async def _lease(self, items: Sequence[Item]) -> ItemLease:
         sizes = [sum(sizes) for sizes in zip(*(item.sizes for item in items), strict=True)]
-        allocate = partial(self._stage.lease, len(items), items[0].shapes, sizes)
-        return await wait_for_lease(self._service.queue, allocate, self._stage.release)
+        allocate = partial(self._dispatcher.lease, len(items), items[0].shapes, sizes)
+        return await wait_for_lease(self._service.queue, allocate, self._dispatcher.release)
 
     async def _predict(self, pipeline: ItemPipeline, items: Sequence[Item], timer: int) -> MirrorResult | Outcome:
         """Run items through all steps of a version. Return the result, or else the failure."""
@@ -264,7 +266,7 @@ class ItemMirror(Mirror):
 
     def _read_outputs(self, lease: ItemLease, indices: Sequence[int]) -> list[Array]:
         """Return the outputs to judge. A timestamp in whole seconds would look stable when a request is repeated."""
-        specs = [self._stage.signature.outputs[index] for index in indices]
+        specs = [self._dispatcher.signature.outputs[index] for index in indices]
         varying = [self._list_varying_keys(spec.name) for spec in specs]
         if lease.has_whole_results:
             parts = [(_OTHER_KEYS, *keys) for keys in self._varying_results]
@@ -277,7 +279,7 @@ class ItemMirror(Mirror):
         return outputs
 
     def _read_result(self, lease: ItemLease, first_rows: _FirstRows) -> MirrorResult:
-        indices = [index for index, spec in enumerate(self._stage.signature.outputs) if not spec.on_request]
+        indices = [index for index, spec in enumerate(self._dispatcher.signature.outputs) if not spec.on_request]
         served = self._read_outputs(lease, indices)
         if not self._keeps_outputs:
             return MirrorResult(served, first_rows.outputs, first_rows.seconds, is_postprocessed=True)

@@ -10,7 +10,7 @@ import orjson
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.port import Lease, Outcome
-from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.gateway.items.encoder import ItemEncoder
 from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestedOutput

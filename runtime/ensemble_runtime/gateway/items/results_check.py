@@ -19,8 +19,8 @@ from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
-from ensemble_runtime.dispatch.stage.leases import ItemLease
-from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline
+from ensemble_runtime.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline
 from ensemble_runtime.functions.results import compute_fingerprint, read_results
 from ensemble_runtime.gateway.protocol.encoder import outcome_error
 from ensemble_runtime.gateway.protocol.packing import view_elements

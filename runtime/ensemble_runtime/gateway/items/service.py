@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 
 if TYPE_CHECKING:
-    from ensemble_runtime.dispatch.stage.pipeline import ItemPipeline
+    from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline
 
 _TEXT_OBJECT_BYTES = 48
 """The memory of a `bytes` object and of the reference to it, apart from its content."""
@@ -92,7 +92,7 @@ class ItemService(InferenceService):
         return super().stage_inputs(request, lease)
 
     def sample_request(self, lease: Lease) -> None:
-        """Do nothing. The transform stage itself passes items or rows to the analysis."""
+        """Do nothing. The transform dispatcher itself passes items or rows to the analysis."""
 
 
 def _measure_texts(request: InferRequest, index: int) -> int:

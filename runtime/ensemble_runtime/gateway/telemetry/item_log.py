@@ -35,7 +35,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Lease, Outcome, RequestOptions
-from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.gateway.telemetry import record_columns
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.prediction_log import (

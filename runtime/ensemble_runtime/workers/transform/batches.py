@@ -1,4 +1,4 @@
-"""Runs batched transforms. The tasks that arrive together are a batch; see `dispatch.stage.batching`."""
+"""Runs batched transforms. The tasks that arrive together are a batch; see `dispatch.transforms.batching`."""
 
 from __future__ import annotations
 

@@ -23,10 +23,10 @@ from ensemble_runtime.functions.predict import recognition
 from ensemble_runtime.functions.predict.methods import route_method
 from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
 from ensemblectl.saving.errors import UnconvertedError
+from ensemblectl.saving.formats.stored import UnsuitableError
 from ensemblectl.saving.project.models.discovery import ModelFinder
 from ensemblectl.saving.project.models.naming import name_models
 from ensemblectl.saving.reading.definition import read_models
-from ensemblectl.saving.writers.stored import UnsuitableError
 from ensemblectl.saving.writing import conversion
 
 

@@ -14,8 +14,8 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemblectl.authoring.columns import TypedColumn, list_examples
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import TransformNeededError
+from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers.stored import StoredMember
 
 
 def declare_inputs(

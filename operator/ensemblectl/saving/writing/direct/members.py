@@ -13,8 +13,8 @@ from ensemble_runtime.functions.layout import MemberLayout
 from ensemble_runtime.tables.frame_columns import Column
 from ensemble_runtime.tables.frames import find_time_zone
 from ensemblectl.saving.errors import TransformNeededError
+from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers.stored import StoredMember
 
 _FP32_DTYPES = ("float32", "Float32", "float[pyarrow]")
 _FP16_DTYPES = ("float16", "halffloat[pyarrow]")

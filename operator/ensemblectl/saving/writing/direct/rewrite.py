@@ -8,10 +8,10 @@ from dataclasses import replace
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemblectl.saving.errors import TransformNeededError
+from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.reading.sample import encode_sample
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writers.stored import StoredMember
 from ensemblectl.saving.writing.direct.inputs import declare_inputs
 from ensemblectl.saving.writing.direct.members import connect_member
 

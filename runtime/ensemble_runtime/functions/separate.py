@@ -62,7 +62,7 @@ _Values = Mapping[str | None, Any]
 """The first argument of the last function: under None for the result, and under a member's name for its own."""
 
 
-class _Stages(SavedFunctions):
+class _SeparateFunctions(SavedFunctions):
     """Calls the functions on some items."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
@@ -172,7 +172,7 @@ def _name_results(results: Tensors, member: str | None) -> Tensors:
     return {format_member_output(name, member): values for name, values in results.items()}
 
 
-class BatchedFunctions(_Stages, BatchTransform[FunctionsOptions]):
+class BatchedFunctions(_SeparateFunctions, BatchTransform[FunctionsOptions]):
     """Runs the functions once for the records of many requests."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
@@ -226,7 +226,7 @@ class BatchedFunctions(_Stages, BatchTransform[FunctionsOptions]):
         return RecordBatch(self.layout.record, inputs)
 
 
-class ItemFunctions(_Stages, SavedRecordFunctions):
+class ItemFunctions(_SeparateFunctions, SavedRecordFunctions):
     """Runs the functions once for each record, and has the original models for the rows that do not fit."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:

@@ -1,4 +1,4 @@
-"""The interface between the gateway and the transform stage. It has the lifecycle of `port.Pipeline`, for items."""
+"""The interface between the gateway and the transform workers. It has the lifecycle of `port.Pipeline`, for items."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     RequestTooLargeError,
 )
-from ensemble_runtime.dispatch.stage.item_format import InputShapes, ItemFormat
-from ensemble_runtime.dispatch.stage.leases import ItemLease
-from ensemble_runtime.dispatch.stage.scheduler import StageScheduler
+from ensemble_runtime.dispatch.transforms.item_format import InputShapes, ItemFormat
+from ensemble_runtime.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.scheduler import TaskScheduler
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import TransformLink
 from ensemble_runtime.shm.transform_table import WORKER_SETS
@@ -51,7 +51,7 @@ def _name_outputs(
     return frozenset(signature.outputs[index].name for index in indices)
 
 
-class TransformStage:
+class TransformDispatcher:
     """Admits the requests of one gateway, for all versions."""
 
     def __init__(self, arena: Arena, link: TransformLink, loop: asyncio.AbstractEventLoop, gateway: int = 0) -> None:
@@ -74,7 +74,7 @@ class TransformStage:
         self._published_requests = arena.transforms.requests
         self._gateway = gateway
         self._published_requests[gateway] = 0
-        create_scheduler = partial(StageScheduler, arena, loop, self.max_items, self._budget, gateway)
+        create_scheduler = partial(TaskScheduler, arena, loop, self.max_items, self._budget, gateway)
         self.schedulers = list(map(create_scheduler, range(WORKER_SETS)))
         """By set of workers. A candidate that hangs therefore holds back no request of the current version."""
         self.schedulers[0].share_memory_budget(self.schedulers[1])
@@ -157,41 +157,41 @@ class TransformStage:
 
 
 class ItemPipeline:
-    """The stage at one version. See `port.Pipeline` for the methods."""
+    """The dispatcher at one version. See `port.Pipeline` for the methods."""
 
-    def __init__(self, stage: TransformStage, rows: Pipeline[RowLease], worker_set: int) -> None:
+    def __init__(self, dispatcher: TransformDispatcher, rows: Pipeline[RowLease], worker_set: int) -> None:
         self.rows = rows
         self.config = rows.config
-        self.max_rows = stage.max_items
-        self._stage = stage
-        self._scheduler = stage.schedulers[worker_set]
-        self._name_outputs = lru_cache(partial(_name_outputs, stage.signature))
+        self.max_rows = dispatcher.max_items
+        self._dispatcher = dispatcher
+        self._scheduler = dispatcher.schedulers[worker_set]
+        self._name_outputs = lru_cache(partial(_name_outputs, dispatcher.signature))
 
     @property
     def in_flight(self) -> int:
         """See `port.Pipeline.in_flight`."""
-        return self._stage.in_flight
+        return self._dispatcher.in_flight
 
     def lease(
         self, rows: int, shapes: InputShapes, sizes: Sequence[int] = (), records: Sequence[bytes] = ()
     ) -> ItemLease:
-        """See `TransformStage.lease`."""
-        return self._stage.lease(rows, shapes, sizes, records)
+        """See `TransformDispatcher.lease`."""
+        return self._dispatcher.lease(rows, shapes, sizes, records)
 
     def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         wanted = self._name_outputs(options.outputs, lease.accepts_whole_results)
-        if self._stage.on_answered is not None and not options.is_background:
+        if self._dispatcher.on_answered is not None and not options.is_background:
             done = partial(self._report_outcome, lease, done)
         self._scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)
 
     def cancel(self, lease: ItemLease) -> None:
         """See `port.Pipeline.cancel`."""
-        self._stage.release(lease)
+        self._dispatcher.release(lease)
 
     def release(self, lease: ItemLease) -> None:
         """See `port.Pipeline.release`."""
-        self._stage.release(lease)
+        self._dispatcher.release(lease)
 
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
@@ -199,9 +199,9 @@ class ItemPipeline:
 
     def _report_outcome(self, lease: ItemLease, done: Callable[[Outcome], None], outcome: Outcome) -> None:
         done(outcome)
-        if outcome.answered and self._stage.on_answered is not None:
-            self._stage.on_answered(lease)
+        if outcome.answered and self._dispatcher.on_answered is not None:
+            self._dispatcher.on_answered(lease)
 
     def _call_before_submit(self, lease: RowLease) -> None:
-        if self._stage.before_submit is not None:
-            self._stage.before_submit(lease)
+        if self._dispatcher.before_submit is not None:
+            self._dispatcher.before_submit(lease)

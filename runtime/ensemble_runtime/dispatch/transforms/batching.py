@@ -15,7 +15,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.spec import collects_requests
 from ensemble_runtime.dispatch.collection_limits import MemberLimits
 from ensemble_runtime.dispatch.collector import CollectionLimits, RequestCollector
-from ensemble_runtime.dispatch.stage.tasks import Job
+from ensemble_runtime.dispatch.transforms.tasks import Job
 from ensemble_runtime.shm.arena import Arena
 
 

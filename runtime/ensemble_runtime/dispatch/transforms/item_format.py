@@ -15,7 +15,7 @@ InputShapes = Sequence[tuple[int, ...] | None]
 
 
 class ItemFormat:
-    """The settings that all leases of a transform stage share."""
+    """The settings that all leases of a transform dispatcher share."""
 
     def __init__(self, signature: ItemSignature, *, is_batched: bool, task_items: int) -> None:
         self.signature = signature

@@ -1,4 +1,4 @@
-"""The transform stage with real worker processes: results, limits, fairness and faults."""
+"""The transform dispatcher with real worker processes: results, limits, fairness and faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from PIL import Image
 
 from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, RequestTooLargeError, Verdict
-from ensemble_runtime.dispatch.stage import scheduler
+from ensemble_runtime.dispatch.transforms import scheduler
 from support.sample_transforms import Action, compute_expected, declare, make_item
 from support.suspension import HOUR_MS, suspended, wait_until_asleep
 
@@ -33,7 +33,7 @@ class Stage:
 
     def __init__(self, client: Any, rows: Any = None) -> None:
         self.client = client
-        self.pipeline = client.stage.wrap(rows or client.batcher.current)
+        self.pipeline = client.dispatcher.wrap(rows or client.batcher.current)
         self.offset = (len(client.config.members) - 1) / 2
 
     def submit(self, *items: np.ndarray, **options: Any) -> tuple[Any, asyncio.Future[Outcome]]:
@@ -177,7 +177,7 @@ def test_the_workers_of_a_dead_gateway_are_replaced(start: Any, simulated: Any) 
 
 async def disconnect_workers(client: Any, is_fatal: bool) -> int:
     stage = Stage(client)
-    connections = client.stage.schedulers[0]._workers
+    connections = client.dispatcher.schedulers[0]._workers
     await client.until(lambda: len(connections) == 2)
     if client.life == 1:
         for connection in list(connections):
@@ -218,9 +218,9 @@ async def cancel_and_expire(client: Any) -> None:
     items = stage.count("items")
     request = asyncio.create_task(stage.request(make_item(1, seconds=1000)))
     await client.until(lambda: stage.count("items") > items)
-    (job,) = client.stage.schedulers[0].jobs.values()
+    (job,) = client.dispatcher.schedulers[0].jobs.values()
     job.arrival -= client.config.serving.timeout_ms / 1000
-    client.stage.schedulers[0]._expire(job)  # as its timer does
+    client.dispatcher.schedulers[0]._expire(job)  # as its timer does
     outcome, _ = await request
     assert (outcome.verdict, outcome.missing) == (Verdict.TIMED_OUT, {})
     await stage.check(make_item(2), make_item(3), make_item(4))

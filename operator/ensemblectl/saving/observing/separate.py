@@ -36,7 +36,9 @@ _BATCH_RECORDS = 64
 _MANY_RECORDS = 100_000
 
 
-def observe_stages(workspace: Workspace, definition: Definition, weighting: Weighting | None) -> Observation:
+def observe_separate_functions(
+    workspace: Workspace, definition: Definition, weighting: Weighting | None
+) -> Observation:
     """Return what the sample and the probes show. `weighting` is None with `combine`.
 
     Raises:

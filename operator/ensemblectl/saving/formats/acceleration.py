@@ -9,8 +9,8 @@ from ensemble_runtime.backends.trees.model import Estimator, NestedForests
 from ensemble_runtime.engines.openvino import explain_missing_openvino
 from ensemble_runtime.engines.trees.availability import explain_missing_kernel
 from ensemble_runtime.engines.trees.compiler import has_numba
+from ensemblectl.saving.formats.stored import ACCELERATED, NOT_ACCELERATED, StoredMember
 from ensemblectl.saving.reading.definition import Model
-from ensemblectl.saving.writers.stored import ACCELERATED, NOT_ACCELERATED, StoredMember
 
 _IN_LIBRARY = f"{NOT_ACCELERATED}; it runs in its own library"
 _LACKS_ENGINE = "lacks an engine here"

@@ -21,10 +21,10 @@ from ensemble_runtime.config.model_description import LastOperator
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.functions.layout import Form
 from ensemblectl.authoring.columns import is_category_use
+from ensemblectl.saving.formats.acceleration import describe_estimator_engines, describe_tree_engines
+from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs
 from ensemblectl.saving.packing.pickling import pickle_estimator
 from ensemblectl.saving.reading.definition import Kind, Model
-from ensemblectl.saving.writers.acceleration import describe_estimator_engines, describe_tree_engines
-from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs
 
 
 def _describe(model: Any) -> Estimator:

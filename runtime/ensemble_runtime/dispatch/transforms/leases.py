@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.stage.item_format import InputShapes, ItemFormat
+from ensemble_runtime.dispatch.transforms.item_format import InputShapes, ItemFormat
 from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX
 from ensemble_runtime.tables.sent_records import SENT_RECORD
 from ensemble_runtime.transforms.base import Array, Tensors, add_batch_axis, slice_rows, take_row

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple, cast
 
-from ensemble_runtime.dispatch.stage.tasks import Job, Task, TaskState
+from ensemble_runtime.dispatch.transforms.tasks import Job, Task, TaskState
 from ensemble_runtime.shm.transform_channel import Command, FrameDecoder, Reply, encode_frame
 
 _MAX_TASKS = 64

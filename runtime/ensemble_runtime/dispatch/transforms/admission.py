@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Sequence
 
-from ensemble_runtime.dispatch.stage.tasks import Task, TaskState
-from ensemble_runtime.dispatch.stage.workers import WorkerConnection
+from ensemble_runtime.dispatch.transforms.tasks import Task, TaskState
+from ensemble_runtime.dispatch.transforms.workers import WorkerConnection
 
 
 class MemoryAdmission:

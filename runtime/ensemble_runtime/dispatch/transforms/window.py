@@ -11,7 +11,7 @@ from collections import Counter
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import count_window_rows
-from ensemble_runtime.dispatch.stage.tasks import BULK_ROWS, Chunk, Task
+from ensemble_runtime.dispatch.transforms.tasks import BULK_ROWS, Chunk, Task
 
 _CHUNKS_PER_WINDOW = 4
 _MAX_CHUNK_BYTES = 2**24

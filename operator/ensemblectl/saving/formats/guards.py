@@ -8,12 +8,12 @@ from typing import Any
 from ensemble_runtime.transforms.base import Tensors
 from ensemblectl.authoring.dimensions import MAX_CHECKED_BYTES
 from ensemblectl.authoring.guards import Guards
-from ensemblectl.saving.writers.sizes import (
+from ensemblectl.saving.formats.sizes import (
     list_batch_dimensions,
     list_length_dimensions,
     run_examples,
 )
-from ensemblectl.saving.writers.stored import Task, UnsuitableError
+from ensemblectl.saving.formats.stored import Task, UnsuitableError
 
 
 def add_guard_examples(task: Task, program: Any) -> Task:

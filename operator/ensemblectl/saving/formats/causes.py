@@ -7,8 +7,8 @@ import traceback
 from collections.abc import Iterable
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS, UnsuitableError
 from ensemblectl.saving.packing.user_code import is_user_module
-from ensemblectl.saving.writers.stored import CAUSE_CHARACTERS, UnsuitableError
 
 
 def describe_failure(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""The state of the work in the stage: a request is a `Job`, which has `Task`s, whose rows travel in `Chunk`s."""
+"""The state of the work in the dispatcher: a request is a `Job`, which has `Task`s, whose rows travel in `Chunk`s."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from enum import Enum, auto
 
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline, RequestOptions, Verdict
-from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.transforms.base import Tensors
 
 BULK_ROWS = 16

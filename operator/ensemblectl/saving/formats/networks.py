@@ -21,15 +21,15 @@ from ensemble_runtime.functions.structures import flatten_output, rebuild
 from ensemble_runtime.versions.pins import make_pins
 from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.messages import note, show_notes
+from ensemblectl.saving.formats.causes import add_user_line
+from ensemblectl.saving.formats.guards import add_guard_examples
+from ensemblectl.saving.formats.loops import has_fixed_lengths
+from ensemblectl.saving.formats.onnx_files import check_onnx_file
+from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 from ensemblectl.saving.packing.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.module_state import preserve_module
 from ensemblectl.saving.running.prober import call_with_limit, get_remaining_seconds
-from ensemblectl.saving.writers.causes import add_user_line
-from ensemblectl.saving.writers.guards import add_guard_examples
-from ensemblectl.saving.writers.loops import has_fixed_lengths
-from ensemblectl.saving.writers.onnx_files import check_onnx_file
-from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 
 EXPORT_SECONDS = 240.0
 """The time limit of an exporter, with its checks."""

@@ -12,8 +12,8 @@ from collections.abc import Hashable, Iterable, Iterator
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.base import TransformOptions
 from ensemble_runtime.config.transforms.spec import is_batched
-from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
-from ensemble_runtime.dispatch.stage.tasks import Job
+from ensemble_runtime.dispatch.transforms.leases import ItemLease, TaskResult
+from ensemble_runtime.dispatch.transforms.tasks import Job
 from ensemble_runtime.transforms.base import slice_rows
 
 _MAX_REQUEST_ROWS = TransformOptions.collected_rows

@@ -13,7 +13,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.overrides import TorchFunctionMode
 
 from ensemblectl.authoring.dimensions import MAX_CHECKED_ROWS
-from ensemblectl.saving.writers.stored import Task
+from ensemblectl.saving.formats.stored import Task
 
 
 class _LengthRecorder(TorchFunctionMode):  # type: ignore[misc]

@@ -12,8 +12,8 @@ from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
-from ensemble_runtime.dispatch.stage.leases import TaskResult
-from ensemble_runtime.dispatch.stage.tasks import Chunk, Task
+from ensemble_runtime.dispatch.transforms.leases import TaskResult
+from ensemble_runtime.dispatch.transforms.tasks import Chunk, Task
 from ensemble_runtime.shm.transform_channel import Merge, Shapes, Start
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.records import ON_ORIGINALS

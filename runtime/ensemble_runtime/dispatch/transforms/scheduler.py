@@ -28,9 +28,9 @@ from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
-from ensemble_runtime.dispatch.stage.admission import MemoryAdmission
-from ensemble_runtime.dispatch.stage.batching import JobBatcher
-from ensemble_runtime.dispatch.stage.chunks import (
+from ensemble_runtime.dispatch.transforms.admission import MemoryAdmission
+from ensemble_runtime.dispatch.transforms.batching import JobBatcher
+from ensemble_runtime.dispatch.transforms.chunks import (
     copy_disagreement,
     copy_result,
     derive_row_options,
@@ -40,12 +40,12 @@ from ensemble_runtime.dispatch.stage.chunks import (
     read_result,
     record_unknown_categories,
 )
-from ensemble_runtime.dispatch.stage.groups import RecordGrouper, create_group, leave_group
-from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
-from ensemble_runtime.dispatch.stage.merging import copy_share, count_merged_rows, group_requests
-from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
-from ensemble_runtime.dispatch.stage.window import RowWindow
-from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
+from ensemble_runtime.dispatch.transforms.groups import RecordGrouper, create_group, leave_group
+from ensemble_runtime.dispatch.transforms.leases import ItemLease, TaskResult
+from ensemble_runtime.dispatch.transforms.merging import copy_share, count_merged_rows, group_requests
+from ensemble_runtime.dispatch.transforms.tasks import Chunk, ChunkState, Job, Task, TaskState
+from ensemble_runtime.dispatch.transforms.window import RowWindow
+from ensemble_runtime.dispatch.transforms.workers import TaskQueue, WorkerConnection
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_channel import (
@@ -81,7 +81,7 @@ _VERDICTS: dict[type[EnsembleError], Verdict] = {
 }
 
 
-class StageScheduler:
+class TaskScheduler:
     """The state machine for one set of workers. All methods run on the gateway's event loop, and none blocks."""
 
     def __init__(
@@ -132,7 +132,7 @@ class StageScheduler:
         self._capacity_poll: asyncio.TimerHandle | None = None
         self._close_exited_workers()
 
-    def share_memory_budget(self, other: StageScheduler) -> None:
+    def share_memory_budget(self, other: TaskScheduler) -> None:
         """Admit the items of both schedulers within one budget, if the transforms have one."""
         if self._admission is not None and other._admission is not None:
             self._admission.other_set = other._admission

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ensemble_runtime.functions.member import predict_rows
 from ensemble_runtime.transforms.base import Tensors
 from ensemblectl.authoring.dimensions import MAX_CHECKED_ROWS, Axis, Dimension
-from ensemblectl.saving.writers.stored import Example, Task
+from ensemblectl.saving.formats.stored import Example, Task
 
 _SHORT_LENGTH = 3
 _SEVERAL_ROWS = 3

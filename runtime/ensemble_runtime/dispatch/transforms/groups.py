@@ -20,9 +20,9 @@ from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.collection_limits import has_plain_requests
 from ensemble_runtime.dispatch.collector import TIMER_RESOLUTION_SECONDS, CollectionLimits, RequestCollector
 from ensemble_runtime.dispatch.port import Outcome
-from ensemble_runtime.dispatch.stage.merging import can_share_rows, get_merge_key
-from ensemble_runtime.dispatch.stage.tasks import Job, Task, TaskState
-from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
+from ensemble_runtime.dispatch.transforms.merging import can_share_rows, get_merge_key
+from ensemble_runtime.dispatch.transforms.tasks import Job, Task, TaskState
+from ensemble_runtime.dispatch.transforms.workers import TaskQueue, WorkerConnection
 from ensemble_runtime.shm.transform_table import TransformTable
 
 _MAX_RECORDS = 64

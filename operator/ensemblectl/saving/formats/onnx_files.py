@@ -12,7 +12,7 @@ from ensemble_runtime.storage.external_data import list_model_files
 from ensemblectl.authoring.onnx_file import OnnxFile
 from ensemblectl.export.commands import EXPORT, ExportRequest
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
-from ensemblectl.saving.writers.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
+from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 
 
 def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[str]:
