@@ -16,6 +16,7 @@ from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Listen
 from ensemble_runtime.config.sizes import has_large_rows, queue_rows
+from ensemble_runtime.config.transforms.functions import PROJECT_ROLE
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemblectl.data.sample import SampleFile
 from ensemblectl.host.client import RuntimeCommandError
@@ -94,6 +95,16 @@ def plan_few_rows(manifest: Manifest, profiles: Sequence[Path], data: SampleFile
     planned = OfflinePlan(prepared, _solve(prepared))
     is_cheap = planned.plan.rate >= _CHEAP_ROWS_PER_SECOND * len(planned.plan.devices)
     return _keep_one_device(planned) if is_cheap else planned
+
+
+def plan_check(manifest: Manifest, profiles: Sequence[Path], data: SampleFile | None = None) -> OfflinePlan:
+    """Like `plan_few_rows`. A profile would import a project once more, and so may a second worker."""
+    transforms = manifest.ensemble.spec.transforms or ()
+    is_project = any(PROJECT_ROLE in (transform.files or ()) for transform in transforms)
+    if data is not None or not is_project:
+        return plan_few_rows(manifest, profiles, data)
+    prepared = prepare_planning(manifest, profiles, quick=True, has_few_rows=True, shows_plan=False)
+    return _keep_one_device(OfflinePlan(prepared, _solve(prepared)))
 
 
 def plan_few_items(manifest: Manifest, profiles: Sequence[Path]) -> OfflinePlan:

@@ -24,7 +24,7 @@ from ensemblectl.data.sample import SampleFile
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.host.preloading import find_libraries
-from ensemblectl.local.offline_plans import plan_few_rows
+from ensemblectl.local.offline_plans import plan_check
 from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
 from ensemblectl.messages import progress
 from ensemblectl.predict.run import predict_with_progress
@@ -88,7 +88,7 @@ def start_server(
         raise ManifestError("devices.simulated: simulated devices run no model; remove them to verify the ensemble")
     HOSTS.expect_libraries(find_libraries(VERIFY, spec))
     offline = to_offline_manifest(manifest, cascade=False)
-    make_plan = partial(plan_few_rows, data=data)
+    make_plan = partial(plan_check, data=data)
     return closing(OfflineServer(offline, (), make_plan=make_plan, checks_samples=checks_samples))
 
 

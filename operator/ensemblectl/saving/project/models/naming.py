@@ -88,10 +88,16 @@ def _list_children(place: _Place, own_modules: set[str]) -> Iterator[_Place]:
         yield _Place(value._modules, place.parts)
     elif kind is SimpleNamespace or (value if issubclass(kind, type) else kind).__module__ in own_modules:
         yield from _list_attributes({**vars(value), **vars(value).get("_modules", {})})
-    elif not issubclass(kind, type | ModuleType):  # an object of a library, such as a pipeline, stands for its model
-        parts = [*vars(value).values(), *vars(value).get("_modules", {}).values()]
-        parts += [step for _, step in vars(value).get("steps", ())]
-        yield from (_Place(part, place.parts) for part in parts if _may_hold_model(part))
+    elif not issubclass(kind, type | ModuleType):
+        yield from _list_wrapped_models(place)
+
+
+def _list_wrapped_models(place: _Place) -> Iterator[_Place]:
+    """An object of a library, such as a pipeline, stands for the model within it."""
+    attributes = vars(place.value)
+    parts = [*attributes.values(), *attributes.get("_modules", {}).values()]
+    parts += [step for _, step in attributes.get("steps", ())]
+    return (_Place(part, place.parts) for part in filter(_may_hold_model, parts))
 
 
 def _may_hold_model(value: Any) -> bool:
