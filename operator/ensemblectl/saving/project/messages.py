@@ -54,6 +54,8 @@ class Survey:
     modules: frozenset[str]
     """The installed modules that its code or its pickles name."""
     started_ns: int
+    rewritten: Sequence[str] = ()
+    """The files that a library or a child process writes again for each record."""
 
 
 @dataclass(frozen=True)

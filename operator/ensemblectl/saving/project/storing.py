@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ensemble_runtime.functions.project.index import ProjectIndex
+from ensemblectl.messages import format_names
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files import summary
@@ -61,11 +62,17 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
         relocated=_list_relocated([root, *outside], accesses.named, elsewhere),
         locations=variables.locations,
         variables=variables.defaults,
+        rewrites_files=bool(survey.rewritten),
     )
     writer = ArchiveWriter(selection, texts.contents | dict(_list_metadata(survey.packages)), earlier_large_files)
     stored = writer.write(index, archive, Progress())
     lines = summary.describe_selection(selection, root, stored_outside)
     warnings = list(summary.list_warnings(selection, root, texts.redacted, variables))
+    if survey.rewritten:
+        warnings.append(
+            f"{format_names(Path(path).name for path in survey.rewritten)}: each record writes this file, so a replica "
+            "runs one record at a time; use `tempfile` for a name of its own"
+        )
     return ProjectFiles(stored, [root, *stored_outside], lines, warnings)
 
 

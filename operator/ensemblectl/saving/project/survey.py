@@ -22,6 +22,7 @@ from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files.access import AccessRecorder
+from ensemblectl.saving.project.files.rules import is_log
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.records.file_records import FileArguments
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -50,6 +51,7 @@ def survey_project(request: Request) -> Survey:
     except SaveError as error:
         raise SaveError(f"{error}{_locate(error.__cause__)}") from error
 
+    rewritten = _find_rewritten_files(arguments, recorder)
     modules = _list_user_modules()
     sources = [Path(vars(module)["__file__"]).absolute() for module in modules]
     packages = sorted(set(map(_find_package, modules)))
@@ -64,6 +66,7 @@ def survey_project(request: Request) -> Survey:
         packages=packages,
         modules=frozenset(select_installed(named) - _list_local_names(named, request.entry)),
         started_ns=started_ns,
+        rewritten=rewritten,
     )
 
 
@@ -109,6 +112,33 @@ def _choose_file_arguments(request: Request, recorder: AccessRecorder) -> tuple[
             compute_results(plain, arguments.definition.combine, arguments.sample.take([0]))
             return candidate, arguments
     return candidates[0], read_project_arguments(request, candidates[0], {})
+
+
+def _find_rewritten_files(arguments: Arguments, recorder: AccessRecorder) -> list[str]:
+    """Return the files that two records both change or remove, although Python itself does not write them."""
+    assert arguments.definition.combine is not None
+    accesses = recorder.accesses
+    known = (accesses.read | accesses.passed | accesses.named) - accesses.written - accesses.databases
+    files = [path for path in map(Path, known) if not path.is_relative_to("/proc")]
+    candidates = [path for path in filter(Path.is_file, files) if not is_log(Path(path.name))]
+    changes = []
+    for row in (0, len(arguments.sample.records) - 1):
+        before = list(map(_read_modification_time, candidates))
+        accesses.removed.clear()
+        with suppress(SaveError), recorder.record():
+            compute_results(
+                PlainEnsemble(arguments.definition), arguments.definition.combine, arguments.sample.take([row])
+            )
+        pairs = zip(candidates, before, strict=True)
+        changed = {str(path) for path, earlier in pairs if _read_modification_time(path) != earlier}
+        changes.append(changed | (accesses.removed - accesses.written))
+    return sorted(changes[0] & changes[1])
+
+
+def _read_modification_time(path: Path) -> int | None:
+    with suppress(OSError):
+        return path.stat().st_mtime_ns
+    return None
 
 
 def _list_user_modules() -> list[ModuleType]:

@@ -74,6 +74,8 @@ class ProjectIndex(_Stored):
     """The environment variables that locate stored files. None means unset."""
     variables: dict[str, str] = {}
     """The defaults of other environment variables."""
+    rewrites_files: bool = False
+    """See `WriteLock`, whose lock each call then holds."""
 
 
 def relocate_paths(text: bytes, paths: Sequence[str], root: str) -> bytes:

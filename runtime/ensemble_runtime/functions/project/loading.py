@@ -9,7 +9,8 @@ import secrets
 import site
 import sys
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -17,12 +18,13 @@ from types import ModuleType
 from ensemble_runtime.config.transforms.functions import PROJECT_ROLE, REPLICA_VARIABLE
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.functions.project.entry import import_entry
+from ensemble_runtime.functions.project.entry import Guard, import_entry
 from ensemble_runtime.functions.project.file_guard import FileGuard
 from ensemble_runtime.functions.project.index import FORMAT_VERSION, INDEX_ENTRY, ProjectIndex, relocate_paths
 from ensemble_runtime.functions.project.listing_order import ListingOrder
 from ensemble_runtime.functions.project.private_copy import locate, write_copy
 from ensemble_runtime.functions.project.scratch import share_folder
+from ensemble_runtime.functions.project.write_lock import WriteLock
 
 _roots: dict[str, Path] = {}
 """The private copy of this process's project, by the digest of its index."""
@@ -49,7 +51,7 @@ def load_project(files: Mapping[str, Path]) -> Path:
     _set_environment(index, root)
     ListingOrder({str(locate(root, folder)): names for folder, names in index.listings.items()}).install()
     try:
-        import_entry(index.entry, str(root), FileGuard(index, root).enforce)
+        import_entry(index.entry, str(root), _make_guard(index, root))
     except SystemExit as error:
         raise ModelInvalidError(f"importing {index.entry} has exited with {error.code!r}") from error
     limit_estimator_threads([list(vars(module).values()) for module in list_project_modules(root)], 1)
@@ -61,6 +63,18 @@ def list_project_modules(root: Path) -> list[ModuleType]:
     """Return the loaded modules whose files are in a private copy."""
     modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
     return [module for module in modules if str(vars(module).get("__file__")).startswith(f"{root}/")]
+
+
+def _make_guard(index: ProjectIndex, root: Path) -> Guard:
+    file_guard = FileGuard(index, root)
+    write_lock = WriteLock(root, is_always_held=index.rewrites_files)
+
+    @contextmanager
+    def guard() -> Iterator[None]:
+        with write_lock.cover_call(), file_guard.enforce():
+            yield
+
+    return guard
 
 
 def _parse_index(text: bytes) -> ProjectIndex:

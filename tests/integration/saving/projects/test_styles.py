@@ -384,3 +384,31 @@ def test_project_keeps_its_gpu_on_the_stub_driver(tmp_path, tmp_path_factory, mo
         np.testing.assert_allclose(predict_concurrently(url, records), expected, atol=5e-3)
         assert sum_metric(url, "ensemble_transform_original_calls_total") == 0
         assert (sum_metric(url, "ensemble_cell_rows_total") > 0) == (dtype == "float32")
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        'Path("input.txt").write_text(str(record["x"]))',
+        pytest.param("""os.system(f"echo {record['x']} > input.txt")""", marks=pytest.mark.slow),
+    ],
+)
+def test_workers_do_not_read_each_other_s_scratch_file(tmp_path, write):
+    source = f"""
+        import os, time
+        from pathlib import Path
+
+        def predict(record):
+            {write}
+            time.sleep(0.02)
+            return float(Path("input.txt").read_text())
+        """
+    project = Project(tmp_path / "project")
+    project.write({"infer.py": source})
+    records = [{"x": row + 0.5} for row in range(48)]
+    project.write_records("records.jsonl", records[:3])
+    project.save(tmp_path / "saved", "--no-verify")
+    manifest = tmp_path / "saved/ensemble.yaml"
+    manifest.write_text(manifest.read_text().replace("\nspec:\n", "\nspec:\n  serving: {transformWorkers: 3}\n"))
+    with serve(manifest) as (url, _):
+        assert predict_concurrently(url, records) == [record["x"] for record in records]

@@ -43,6 +43,8 @@ class Accesses:
     """Those that the code has passed to a library."""
     written: set[str] = field(default_factory=set)
     """Those whose first opening has not read them."""
+    databases: set[str] = field(default_factory=set)
+    removed: set[str] = field(default_factory=set)
     listed: set[str] = field(default_factory=set)
     named: set[str] = field(default_factory=set)
     """Those that have only been values of the code."""
@@ -88,6 +90,9 @@ class AccessRecorder:
         elif event == "sqlite3.connect":
             name = os.fsdecode(arguments[0]).removeprefix("file:").partition("?")[0]
             self._add_opened(name, is_written=not os.path.lexists(name))
+            self.accesses.databases.add(_to_absolute(name))
+        elif event == "os.remove" and arguments[1] in (None, -1):  # it is not relative to a descriptor
+            self.accesses.removed.add(_to_absolute(arguments[0]))
         elif event in ("os.listdir", "os.scandir") and not isinstance(arguments[0], int) and not _is_import_lookup():
             self.accesses.listed.add(_to_absolute(arguments[0] or "."))
         elif event == "pickle.find_class":
