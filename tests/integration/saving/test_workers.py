@@ -111,6 +111,7 @@ def test_validation_error_names_its_field(service):
 @pytest.mark.parametrize(("task", "status"), [("crash", 400), pytest.param("hang", 504, marks=pytest.mark.slow)])
 def test_worker_is_replaced_after_a_crash_or_a_timeout(service, task, status):
     predict, url = service
+    wait_for_engines(url)  # the workers of the provisional start end with it, which is no restart
     restarts = sum_metric(url, RESTARTS)
     assert post_record(url, {"x": 1.0, "task": task}).status_code == status
 
