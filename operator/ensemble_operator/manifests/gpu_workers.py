@@ -78,6 +78,6 @@ def _count_workers_per_gpu(problem: Problem, stage: TransformStage, worker_bytes
     """Return the spec's number of workers, or else the default, as far as each GPU that is large enough holds it."""
     if stage.has_fixed_workers:
         return stage.workers
-    gpus = [device for device in problem.devices if device.kind is DeviceKind.GPU and device.type in worker_bytes]
-    capacities = [gpu.memory_bytes // worker_bytes[gpu.type] for gpu in gpus]
+    gpus = [device for device in problem.devices if device.kind is DeviceKind.GPU]
+    capacities = [gpu.memory_bytes // worker_bytes[gpu.type] for gpu in gpus if gpu.type in worker_bytes]
     return min([stage.workers, *(capacity for capacity in capacities if capacity >= least)])

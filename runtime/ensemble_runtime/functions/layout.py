@@ -224,7 +224,7 @@ class GpuLayout(_Stored):
 
 
 class ModelIdentity(_Stored):
-    """How a server recognizes a model of a project."""
+    """The class and the digest by which a server recognizes a model of a project."""
 
     module: str
     class_name: str

@@ -1,4 +1,4 @@
-"""What the caller's process and the processes that import a project send each other, as pickles."""
+"""The pickled messages between the caller's process and the processes that import a project."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Survey:
-    """What a project has done in its own folder."""
+    """The results and the accesses of a project in its own folder."""
 
     entry: Entry
     """That of the request, with the folders from which the user's own packages came."""

@@ -103,8 +103,9 @@ def _locate(error: BaseException | None) -> str:
 def _choose_file_arguments(request: Request, recorder: AccessRecorder) -> tuple[FileArguments, Arguments]:
     """Return the first form in which the function accepts a file, or else the usual one, whose error is then shown."""
     candidates = request.file_arguments.list_candidates()
-    has_choice = len(candidates) > 1
-    for candidate in candidates if has_choice else ():
+    if len(candidates) == 1:
+        return candidates[0], read_project_arguments(request, candidates[0], {})
+    for candidate in candidates:
         arguments = read_project_arguments(request, candidate, {})
         assert arguments.definition.combine is not None
         with suppress(SaveError), recorder.record():

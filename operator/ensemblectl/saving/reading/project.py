@@ -1,4 +1,4 @@
-"""What the later steps need to know about a project that this process has imported; see `saving.project`."""
+"""Describes a project that this process has imported, for the later steps; see `saving.project`."""
 
 from __future__ import annotations
 

@@ -33,8 +33,10 @@ def add_paddings(plain: PlainEnsemble, signature: Signature) -> Signature:
 
 def describe_paddings(plain: PlainEnsemble, signature: Signature) -> dict[str, str]:
     """Return a line of the report for each member that gets tokens and a mask."""
+    if plain.definition.is_batched:
+        return {}
     descriptions = {}
-    for model in () if plain.definition.is_batched else plain.definition.models:
+    for model in plain.definition.models:
         function = signature.layout.functions[model.function]
         if function.padding is not None:
             descriptions[model.name] = "on a GPU, its tokens are padded to a few lengths, so that texts share batches"
@@ -53,7 +55,8 @@ def list_padded_rows(signature: Signature, function: int, row: Tensors) -> list[
 
 
 def _list_variable_inputs(function: FunctionLayout, signature: Signature) -> list[TensorSpec]:
-    return [spec for spec in signature.inputs if spec.name in function.arguments.tensors and not spec.fixed]
+    own_inputs = [spec for spec in signature.inputs if spec.name in function.arguments.tensors]
+    return [spec for spec in own_inputs if not spec.fixed]
 
 
 def _find_limit(padding: TokenPadding, signature: Signature) -> int:
@@ -90,7 +93,8 @@ class _Trial:
         """Yield the paddings to try. A decoder finds its last token by the ID that its config has for padding."""
         specs = _list_variable_inputs(self._function, self._signature)
         mask = _find_mask(self._function, specs, self._signature.rows)
-        if mask is None or any(layout.runs_alone or layout.is_serialized for _, layout in self._members):
+        has_unbatched_member = any(layout.runs_alone or layout.is_serialized for _, layout in self._members)
+        if mask is None or has_unbatched_member:
             return
         mask_name, mask_fill = mask
         fills = dict.fromkeys((spec.name for spec in specs), 0) | {mask_name: mask_fill}
@@ -112,8 +116,11 @@ class _Trial:
             checked = checked or padding.model_copy(update={"token_axes": _find_token_axes(expected, actual)})
             if not _are_same_outputs(expected, trim_tokens(checked, actual, length)):
                 return None
+        if checked is None:
+            return None
         # The output of a rule belongs to no member, and may mix the tokens of several functions.
-        return None if checked is None or (checked.token_axes and self._has_rule) else checked
+        has_tokens_in_rule = bool(checked.token_axes) and self._has_rule
+        return None if has_tokens_in_rule else checked
 
     def _choose_rows(self, padding: TokenPadding, limit: int) -> list[Tensors]:
         """Return the shortest row, a middle one, and the longest that has space for padding."""

@@ -20,7 +20,7 @@ LIST_KEY = "input"
 
 
 class GpuNeeds(Schema):
-    """What a worker of `predict` needs of its GPU. `save` measures it on the records of `data`."""
+    """The GPU memory and time of a worker of `predict`. `save` measures them on the records of `data`."""
 
     memory_mib: int = Field(ge=1, le=2**20, description="The weights and the peak of a record, without the context.")
     record_ms: float = Field(gt=0, le=86_400_000, description="The time of a record, from which the rate is predicted.")

@@ -30,7 +30,7 @@ class _Stored(BaseModel):
 
 
 class Entry(_Stored):
-    """How to import the function."""
+    """The function of a project, and the folders from which it is imported."""
 
     module: str
     attribute: str

@@ -83,13 +83,13 @@ def test_variables_are_stored_if_the_code_reads_them_or_they_locate_its_files():
         "API_TOKEN": "abc",
         "UNREAD": "x",
         "STORE": "/mnt/store",
-        "CHECKPOINT": "/work/p/a.pt",
+        "CHECKPOINT": "/srv/fraud/a.pt",
         "HF_HOME": "/mnt/hf",
-        "PWD": "/work/p",
+        "PWD": "/srv/fraud",
     }
-    roots = [PurePath("/work/p"), PurePath("/mnt/store/models")]
+    roots = [PurePath("/srv/fraud"), PurePath("/mnt/store/models")]
     variables = select_variables(environment, {"LIMIT", "API_TOKEN"}, roots, PurePath("/home/u"))
-    assert variables.defaults == {"LIMIT": "3", "API_TOKEN": PLACEHOLDER, "CHECKPOINT": "/work/p/a.pt"}
+    assert variables.defaults == {"LIMIT": "3", "API_TOKEN": PLACEHOLDER, "CHECKPOINT": "/srv/fraud/a.pt"}
     assert variables.withheld == ["API_TOKEN"]
     located = {name: path for name, path in variables.locations.items() if path}
     assert located == {"HOME": "/home/u", "HF_HOME": "/mnt/hf", "STORE": "/mnt/store"}

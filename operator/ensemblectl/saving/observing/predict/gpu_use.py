@@ -36,7 +36,7 @@ _TIMED_RECORDS = 8
 
 @dataclass
 class GpuUse:
-    """What the records have computed on GPUs. The function's own code is all but the calls of the named models."""
+    """The work of the records on GPUs. The function's own code is all but the calls of the named models."""
 
     models: set[str] = field(default_factory=set)
     """The named models that have computed there."""

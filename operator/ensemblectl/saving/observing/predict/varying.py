@@ -64,7 +64,7 @@ def _list_words(keys: Keys) -> set[str]:
 
 
 def find_varying_keys(result: Result, repeated: Result) -> list[Keys]:
-    """Return the parts that differ between two calls of one function on one record, and that are no prediction."""
+    """Return the parts that differ between two calls of one function on one record, and that are not predictions."""
     return _select_differing(result, repeated, _describes_call)
 
 

@@ -23,7 +23,7 @@ from unittest.mock import patch
 from ensemblectl.saving.packing.user_code import is_user_source
 
 _MAX_INSPECTIONS = 512
-"""Of one function, or of one line that calls a library."""
+"""The limit applies to each function, and to each line that calls a library."""
 _MAX_ITEMS = 256
 _MAX_PATH_CHARACTERS = 1024
 _MAX_TEXTS = 200_000

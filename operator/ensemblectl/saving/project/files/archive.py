@@ -21,7 +21,7 @@ from ensemblectl.saving.project.files.selection import Selection
 _LARGE_BYTES = 2**20
 _ALWAYS_LARGE_BYTES = 4 * _LARGE_BYTES
 _MAX_PLACEHOLDERS = 1000
-"""In one folder."""
+"""A folder with more files that are left out is guarded as a whole."""
 _READABLE_REASONS = (Reason.DATA, Reason.SAMPLE, Reason.SECRET, Reason.NOTEBOOK, Reason.EXCLUDED, Reason.UNREADABLE)
 """The code may test whether such a file exists."""
 _GUARDED_REASONS = (Reason.VERSION_CONTROL, Reason.ENVIRONMENT, Reason.SAVED, Reason.UNREADABLE)

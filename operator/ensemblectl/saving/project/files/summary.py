@@ -13,7 +13,7 @@ from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import Selection
 
 _MAX_NAMED_FILES = 3
-"""Of one folder."""
+"""The report only counts the files of a folder that has more."""
 
 
 def describe_selection(selection: Selection, root: Path, elsewhere: Collection[Path]) -> list[str]:

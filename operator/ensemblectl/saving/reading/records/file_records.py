@@ -19,7 +19,7 @@ from ensemblectl.messages import format_names
 
 @dataclass(frozen=True)
 class FileArguments:
-    """How the function gets its files."""
+    """The form in which the function gets its files."""
 
     form: str | None = None
     """If each record is one file: a key of `FILE_FORMS`."""
