@@ -156,6 +156,7 @@ class Comparison:
     """The result for one ensemble and one kind of start."""
 
     name: str
+    is_function: bool
     start: str
     ratio: float
     row: Sequence[str]
@@ -364,6 +365,7 @@ def compare_with_mosec(
         peer, mosec = start_best_peer(case, installation, servers)
         measured = measure_starts(case, mosec, effort)
 
+    is_function = isinstance(workload, FunctionWorkload)
     comparisons = []
     for start, starts in measured.items():
         rate_ratio = ratio(starts.rates, starts.peer_rates)
@@ -387,17 +389,19 @@ def compare_with_mosec(
             f"{peer.processes} x {peer.batch}",
         ]
         progress(" | ".join(row))
-        comparisons.append(Comparison(workload.name, start, rate_ratio, row))
+        comparisons.append(Comparison(workload.name, is_function, start, rate_ratio, row))
     return comparisons
 
 
-def summarize_ratios(comparisons: Sequence[Comparison], start: str) -> list[list[str]]:
-    """Return the table's rows for the median and the lowest ratio at one kind of start."""
+def summarize_ratios(comparisons: Sequence[Comparison], group: str, start: str) -> list[list[str]]:
+    """Return the table's rows for the median and the lowest ratio of a group of ensembles at one kind of start."""
     candidates = [comparison for comparison in comparisons if comparison.start == start]
+    if not candidates:
+        return []
     worst = min(candidates, key=lambda comparison: comparison.ratio)
     summaries = {
-        "median": median(comparison.ratio for comparison in candidates),
-        f"worst: {worst.name}": worst.ratio,
+        f"median of {len(candidates)} {group}": median(comparison.ratio for comparison in candidates),
+        f"worst of the {group}: {worst.name}": worst.ratio,
     }
     rows = []
     for name, value in summaries.items():
@@ -449,8 +453,10 @@ def measure_breadth(effort: Effort) -> Report:
         for workload in workloads:
             comparisons += compare_with_mosec(workload, models, installation, effort)
     rows = [comparison.row for comparison in comparisons]
+    functions = [comparison for comparison in comparisons if comparison.is_function]
     for start in (FIRST_START, RESTART):
-        rows += summarize_ratios(comparisons, start)
+        rows += summarize_ratios(comparisons, "ensembles", start)
+        rows += summarize_ratios(functions, "functions", start)
     return Report(describe_method(workloads, effort), HEADER, rows)
 
 
