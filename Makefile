@@ -299,9 +299,6 @@ bench-more-devices: $(DEV_READY) ## Scans, photos and rows with and without simu
 bench-imagenet: $(DEV_READY) ## Twelve ImageNet classifiers on four simulated GPUs, with JPEG photos, compared with the plan
 	$(BIN)/python -m benchmarks.workloads.imagenet $(ARGS)
 
-bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, compared with mosec
-	$(BIN)/python -m benchmarks.workloads.first_response $(ARGS)
-
 bench-lost-node: $(DEV_READY) ## Downtime when the node of the only replica fails (needs root)
 	$(BIN)/python -m benchmarks.cluster.lost_node $(ARGS)
 
