@@ -113,6 +113,12 @@ def _main(step: str, folder: Path, descriptor: int) -> None:
     (folder / _OUTCOME).write_bytes(pickle.dumps(outcome))
 
 
+def _log_traceback(folder: Path) -> None:
+    """Append the current exception to the output. The project's code may have replaced the standard streams."""
+    with (folder / _OUTPUT).open("a", encoding="utf-8", errors="replace") as output:
+        traceback.print_exc(file=output)
+
+
 def _simplify(error: EnsembleError) -> EnsembleError:
     """Return an error that survives pickling, whatever arguments its class has."""
     is_plain = type(error).__init__ is Exception.__init__
@@ -125,7 +131,6 @@ if __name__ == "__main__":
         _main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
         exit_code = 0
     except BaseException:
-        traceback.print_exc()
+        _log_traceback(Path(sys.argv[2]))
     finally:
-        sys.stderr.flush()
         os._exit(exit_code)  # the project may have left threads running
