@@ -22,7 +22,7 @@ from support.warm_start.client import WarmStarter
 
 make_threads_passive()  # before any test module imports a library with threads
 
-pytest_plugins = ["support.resume", "support.selection"]
+pytest_plugins = ["support.resume", "support.selection", "support.timeout_stacks"]
 
 STARTER = WarmStarter()
 TESTS = Path(__file__).parent
