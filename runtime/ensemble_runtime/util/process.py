@@ -7,13 +7,11 @@ starting thread exits, so a process started from a thread pool watches a pipe th
 from __future__ import annotations
 
 import ctypes
-import faulthandler
 import fcntl
 import multiprocessing
 import os
 import select
 import signal
-from collections.abc import Callable
 from pathlib import Path
 
 _PR_SET_PDEATHSIG = 1
@@ -28,8 +26,6 @@ _CRASH_SIGNALS = {
     signal.SIGTRAP,
     signal.SIGSYS,
 }
-_TRIAL_TIMEOUT_SECONDS = 300
-"""The child deadlocks if it needs a lock that another thread held at the fork."""
 
 
 def adopt_orphans() -> bool:
@@ -107,26 +103,3 @@ def read_run_delay() -> int:
         return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1])
     except (OSError, IndexError):
         return 0
-
-
-def run_in_child(attempt: Callable[[], object]) -> int:
-    """Run a function in a forked child and return its exit code: 0 on success, negative if killed by a signal."""
-    import resource  # lazy: the client commands also run on Windows
-
-    parent = os.getpid()
-    pid = os.fork()
-    if pid == 0:
-        code = 1
-        try:
-            die_with_parent(parent)
-            faulthandler.disable()  # a crash is an expected result
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            signal.alarm(_TRIAL_TIMEOUT_SECONDS)
-            devnull = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(devnull, 1)
-            os.dup2(devnull, 2)
-            attempt()
-            code = 0
-        finally:
-            os._exit(code)
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

@@ -1,0 +1,102 @@
+"""A trial returns the outcome of its function, whatever the other threads do at the fork."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+import time
+
+import pytest
+
+from ensemble_runtime.util import trials
+from ensemble_runtime.util.trials import run_in_child
+
+POLL_SECONDS = 0.02
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "_POLL_SECONDS", POLL_SECONDS)
+    monkeypatch.setattr(trials, "_TIMEOUT_SECONDS", 20)
+
+
+@pytest.fixture
+def pipe():
+    reader, writer = os.pipe()
+    yield reader, writer
+    os.close(reader)
+    os.close(writer)
+
+
+def test_lock_that_is_held_at_the_first_fork_does_not_fail_the_trial(monkeypatch: pytest.MonkeyPatch) -> None:
+    lock = threading.Lock()
+    lock.acquire()
+    fork = os.fork
+
+    def fork_and_release() -> int:
+        pid = fork()
+        if pid != 0 and lock.locked():
+            lock.release()
+        return pid
+
+    monkeypatch.setattr(os, "fork", fork_and_release)
+    assert run_in_child(lock.acquire) == 0
+
+
+def test_function_that_always_waits_for_a_lock_with_a_timeout_passes() -> None:
+    assert run_in_child(lambda: threading.Event().wait(10 * POLL_SECONDS)) == 0
+
+
+def test_function_that_waits_for_a_program_runs_once(pipe) -> None:
+    """An import may compile an extension, and would leave its lock file behind if it were killed."""
+    reader, writer = pipe
+
+    def run_program() -> None:
+        os.write(writer, b"x")
+        subprocess.run(["sleep", str(10 * POLL_SECONDS)], check=True)
+
+    assert run_in_child(run_program) == 0
+    assert os.read(reader, 100) == b"x"
+
+
+def test_function_that_computes_runs_once(pipe) -> None:
+    reader, writer = pipe
+
+    def compute() -> None:
+        os.write(writer, b"x")
+        while time.process_time() < 10 * POLL_SECONDS:
+            pass
+
+    assert run_in_child(compute) == 0
+    assert os.read(reader, 100) == b"x"
+
+
+def test_killed_child_is_reported_and_not_restarted(pipe) -> None:
+    reader, writer = pipe
+
+    def die() -> None:
+        os.write(writer, b"x")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    assert run_in_child(die) == -signal.SIGKILL
+    assert os.read(reader, 100) == b"x"
+
+
+@pytest.mark.lengthy
+def test_function_that_never_returns_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "_TIMEOUT_SECONDS", 1)
+    assert run_in_child(signal.pause) == -signal.SIGALRM
+
+
+def test_process_that_the_function_leaves_behind_does_not_delay_the_trial(pipe) -> None:
+    reader, writer = pipe
+
+    def leave_process() -> None:
+        if os.fork() == 0:
+            os.close(writer)
+            os.read(reader, 1)  # it returns when the fixture closes the pipe
+            os._exit(0)
+
+    assert run_in_child(leave_process) == 0
