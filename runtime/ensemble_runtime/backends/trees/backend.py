@@ -41,9 +41,9 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.tables.columns import format_names
+from ensemble_runtime.util.crash_isolation import run_in_child
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.util.process import describe_exit
-from ensemble_runtime.util.trials import run_in_child
 from ensemble_runtime.versions.installed import collect_version_warnings
 from ensemble_runtime.versions.pins import make_pins
 

@@ -10,16 +10,16 @@ import time
 
 import pytest
 
-from ensemble_runtime.util import trials
-from ensemble_runtime.util.trials import run_in_child
+from ensemble_runtime.util import crash_isolation
+from ensemble_runtime.util.crash_isolation import run_in_child
 
 POLL_SECONDS = 0.02
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trials, "_POLL_SECONDS", POLL_SECONDS)
-    monkeypatch.setattr(trials, "_TIMEOUT_SECONDS", 20)
+    monkeypatch.setattr(crash_isolation, "_POLL_SECONDS", POLL_SECONDS)
+    monkeypatch.setattr(crash_isolation, "_TIMEOUT_SECONDS", 20)
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_killed_child_is_reported_and_not_restarted(pipe) -> None:
 
 @pytest.mark.lengthy
 def test_function_that_never_returns_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trials, "_TIMEOUT_SECONDS", 1)
+    monkeypatch.setattr(crash_isolation, "_TIMEOUT_SECONDS", 1)
     assert run_in_child(signal.pause) == -signal.SIGALRM
 
 
