@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -78,16 +78,16 @@ class Reconciler:
         metrics.export_usage(lambda: self._memory.compute_fleet_usage(time.monotonic()))
         self._beat = beat
         self._dirty = asyncio.Event()
-        self._stale = False
+        self._stale: set[Resource] = set()
         self.reporter = self._cycles.ensembles.reporter
 
     def trigger(self) -> None:
         """Request a reconcile cycle."""
         self._dirty.set()
 
-    def relist(self) -> None:
-        """Request a full relist, after a watch was interrupted."""
-        self._stale = True
+    def relist(self, resource: Resource) -> None:
+        """Request a relist of a resource whose watch has just started, to find the deletions before that."""
+        self._stale.add(resource)
         self.trigger()
 
     def update_stats(self, uid: str, observed: RuntimeStats) -> None:
@@ -151,13 +151,19 @@ class Reconciler:
                 self._context.record_failure("api", "cycle", error)
             self._beat()
             await self._wait_for_work(listed + self._context.settings.resync_seconds)
-            if self._stale or time.monotonic() >= listed + self._context.settings.resync_seconds:
-                self._stale, listed = False, time.monotonic()
-                try:
-                    await self.list_all()
-                except KubeError as error:  # the watches still work, and the next resync retries
-                    self._context.metrics.errors.labels("resync").inc()
-                    logger.warning("resync failed: %s", error)
+            if time.monotonic() >= listed + self._context.settings.resync_seconds:
+                listed = time.monotonic()
+                self._stale.update(self._scope.selectors)
+            await self._relist_stale()
+
+    async def _relist_stale(self) -> None:
+        stale = [resource for resource in self._scope.selectors if resource in self._stale]
+        self._stale.clear()
+        try:
+            await self._list_resources(stale)
+        except KubeError as error:  # the watches still work, and the next resync retries
+            self._context.metrics.errors.labels("resync").inc()
+            logger.warning("resync failed: %s", error)
 
     async def _wait_for_work(self, resync: float) -> None:
         """Sleep until a trigger, the end of a backoff, a progress deadline or the next resync."""
@@ -165,7 +171,9 @@ class Reconciler:
             until = min(resync, self._cycles.next_due())
             timeout = max(0.0, min(until - time.monotonic(), 5.0))
             try:
-                await asyncio.wait_for(self._dirty.wait(), timeout)
+                # In Python 3.11, `wait_for` loses a cancellation that coincides with a trigger.
+                async with asyncio.timeout(timeout):
+                    await self._dirty.wait()
             except TimeoutError:
                 self._beat()
                 if time.monotonic() < until:
@@ -181,7 +189,11 @@ class Reconciler:
         Raises:
             KubeError: A resource cannot be listed.
         """
-        for resource, selector in self._scope.selectors.items():
+        await self._list_resources(self._scope.selectors)
+
+    async def _list_resources(self, resources: Iterable[Resource]) -> None:
+        for resource in resources:
+            selector = self._scope.selectors[resource]
             for namespace in self._scope.namespaces[resource]:
                 found = await self._context.kube.list(resource, namespace=namespace, selector=selector)
                 if self._context.cache.replace(resource, found.items, found.version, namespace):

@@ -55,6 +55,30 @@ async def started(cluster):
     return reconciler
 
 
+def test_start_of_a_watch_finds_an_earlier_deletion_by_listing_only_its_resource():
+    async def wait_until(condition):
+        while not condition():  # noqa: ASYNC110 - the reconciler sets no event
+            await asyncio.sleep(0.001)
+
+    async def scenario():
+        cluster = Cluster(ensemble(), node(), profile())
+        settings = Settings(runtime_image_onnx="onnx", runtime_image_full="full", debounce_seconds=0.01)
+        cache = ObjectCache()
+        reconciler = Reconciler(settings, cluster, cache, InProcessScheduler(), Metrics(), SOURCES)
+        async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+            loop = tasks.create_task(reconciler.run())
+            await wait_until(lambda: cluster.requests["status", "InferenceEnsemble"])
+            del cluster.objects["InferenceEnsemble", "digits"]
+            cluster.refuses["status", "InferenceEnsemble"] = 404
+            reconciler.relist(ENSEMBLES)
+            await wait_until(lambda: not cache.all(ENSEMBLES))
+            loop.cancel()
+        return cluster.requests
+
+    requests = asyncio.run(scenario())
+    assert (requests["list", "InferenceEnsemble"], requests["list", "Node"]) == (2, 1)
+
+
 def test_rejected_status_is_retried_with_backoff(monkeypatch):
     clock = [1000.0]
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])

@@ -68,14 +68,15 @@ def login(**arguments: Any) -> kopf.ConnectionInfo | None:
 
 
 def restart_watches_on_error(
-    on_restart: Callable[[], None],
+    on_start: Callable[[Resource], None],
     scopes: Mapping[Resource, Sequence[str]] | None = None,
     on_listed: EventHandler | None = None,
 ) -> None:
     """Make kopf restart a watch with exponential backoff when the server aborts it.
 
     Args:
-        on_restart: Called whenever a watch ends. Deletions before the next watch starts produce no event.
+        on_start: Called whenever kopf has listed a resource in `scopes`, and its watch starts. Only later deletions
+            produce an event.
         scopes: The namespaces in which to watch each resource, if kopf runs cluster-wide.
         on_listed: Receives the initial list of each resource in `scopes`. kopf would start a task for each object.
     """
@@ -94,20 +95,31 @@ def restart_watches_on_error(
         known = by_version.get((resource.version, resource.plural))
         try:
             async for event in _original_watch(**arguments):
-                if isinstance(event, dict) and event["type"] is not None:  # a live event, not part of the initial list
+                if _is_live(event):
                     delays.pop(resource, None)
+                elif known is not None and event is watching.Bookmark.LISTED:
+                    on_start(known)
                 elif isinstance(event, dict) and on_listed is not None and known is not None:
                     on_listed(known, event)
                     continue
                 yield event
         except (watching.WatchingError, errors.APIError) as error:
-            if isinstance(error, errors.APIError) and error.status != GONE:
+            if not _can_restart_after(error):
                 raise
             logger.warning("restarting the watch of %s: %s", resource, error)
             await asyncio.sleep(next(delays[resource]))
-        on_restart()
 
     watching.__dict__["continuous_watch"] = watch_all  # `infinite_watch` resolves it on every restart
+
+
+def _is_live(event: object) -> bool:
+    """Return whether an event comes from the watch, and not from the list that precedes it."""
+    return isinstance(event, dict) and event["type"] is not None
+
+
+def _can_restart_after(error: Exception) -> bool:
+    """Return whether the server aborted a watch or let a list expire, as opposed to rejecting the request."""
+    return not isinstance(error, errors.APIError) or error.status == GONE
 
 
 async def _merge(streams: Sequence[AsyncIterator[Any]]) -> AsyncIterator[Any]:

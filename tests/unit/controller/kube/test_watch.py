@@ -61,10 +61,10 @@ class FlakyApiServer:
         return web.json_response({"items": [pod], "metadata": {"resourceVersion": "1"} | more})
 
 
-async def watch_until_relisted(failure, monkeypatch):
+async def watch_until_relisted(server, monkeypatch):
     """Run kopf until it delivers the pod of a second list, or raises."""
     app = web.Application()
-    app.router.add_get("/{path:.*}", FlakyApiServer(failure).handle)
+    app.router.add_get("/{path:.*}", server.handle)
     runner = web.AppRunner(app, handler_cancellation=True)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -91,17 +91,19 @@ async def watch_until_relisted(failure, monkeypatch):
     return relisted.is_set()
 
 
-@pytest.mark.parametrize("failure", ["error event", "expired page"])
-def test_aborted_watch_is_restarted_and_reported(failure, monkeypatch):
+@pytest.mark.parametrize(("failure", "complete_lists"), [("error event", [1, 2]), ("expired page", [2])])
+def test_aborted_watch_is_restarted_and_each_start_is_reported(failure, complete_lists, monkeypatch):
     monkeypatch.setattr(watching, "continuous_watch", watching.continuous_watch)  # restores it after the test
-    restarts = []
-    restart_watches_on_error(lambda: restarts.append(failure))
+    server = FlakyApiServer(failure)
+    starts = []
+    restart_watches_on_error(lambda resource: starts.append((resource, server.lists)), {PODS: ("",)})
 
-    assert asyncio.run(watch_until_relisted(failure, monkeypatch))
-    assert restarts
+    assert asyncio.run(watch_until_relisted(server, monkeypatch))
+    # Each report follows a complete list. A relist before it would miss the deletions between the two.
+    assert starts == [(PODS, count) for count in complete_lists]
 
 
 def test_unpatched_kopf_stops_on_an_error_event(monkeypatch):
     """If this fails after an upgrade, check whether kopf still needs the wrapper."""
     with pytest.raises(watching.WatchingError):
-        asyncio.run(watch_until_relisted("error event", monkeypatch))
+        asyncio.run(watch_until_relisted(FlakyApiServer("error event"), monkeypatch))
