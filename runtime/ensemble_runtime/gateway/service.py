@@ -95,7 +95,7 @@ class InferenceService:
         """Set if the pipeline reports the progress of requests."""
         self.queue = AdmissionQueue()
         self._overload = OverloadedError("the queue is full", 1.0)
-        self._was_ready = False
+        self._was_ready = tables.was_ready[gateway]
         self._hints: set[str] = set()
         self.recent_errors = RecentErrors(tables, gateway)
         self.has_categories = tables.unknown_categories.is_used
@@ -155,7 +155,7 @@ class InferenceService:
         Raises:
             RequestError: 503 until the ensemble has been ready once, and 400 if the request can never fit.
         """
-        if not self._was_ready:
+        if not self._was_ready[0]:
             self._check_ready()
         try:
             lease: Lease = self.pipeline.lease(request.rows, request.shapes)
@@ -189,4 +189,4 @@ class InferenceService:
         if not health.ready:
             raise unavailable(f"model '{self.config.name}' is not ready: {health.reason}")
         # From here on the pipeline decides: a queued request may outlast a worker restart or meet a quorum.
-        self._was_ready = True
+        self._was_ready[0] = 1

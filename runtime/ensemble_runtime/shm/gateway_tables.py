@@ -81,6 +81,8 @@ class GatewayTables:
         """Requests that hold rows."""
         self.heartbeats = [allocator.bytes(8).cast("q") for _ in gateways]
         """Time at which each event loop last ran, in CLOCK_MONOTONIC nanoseconds; 0 until it serves."""
+        self.was_ready = [allocator.bytes(8).cast("q") for _ in gateways]
+        """Whether a gateway has found the ensemble ready. Its replacement then queues requests during a restart too."""
         self.errors = [[_ErrorSlot(allocator) for _ in range(_MAX_RECENT_ERRORS)] for _ in gateways]
         shared, serving = lock if len(gateways) > 1 else None, config.serving
         self.clients = ClientTable(allocator, len(gateways), shared) if shared and serving.api_keys else None
