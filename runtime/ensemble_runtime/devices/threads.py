@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -56,6 +57,21 @@ def limit_threads(count: int) -> None:
             sys.modules["numba"].config.reload_config()
     if "cv2" in sys.modules:
         sys.modules["cv2"].setNumThreads(count)
+
+
+@contextmanager
+def stop_opencv_threads() -> Iterator[None]:
+    """End OpenCV's threads around a fork. In the child, `limit_threads` would wait forever for them to exit."""
+    cv2 = sys.modules.get("cv2")
+    if cv2 is None:
+        yield
+        return
+    count = cv2.getNumThreads()
+    cv2.setNumThreads(1)
+    try:
+        yield
+    finally:
+        cv2.setNumThreads(count)
 
 
 def _limit_openmp_in_new_threads(openmp: ThreadpoolController, count: int) -> None:

@@ -32,6 +32,7 @@ from ensemble_runtime.devices.resources import (
     reset_peak_memory,
     retain_freed_memory,
 )
+from ensemble_runtime.devices.threads import stop_opencv_threads
 from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.pipelines.engine import find_compiled_pipeline
@@ -74,7 +75,8 @@ class MeasuringProcess:
         self._process = context.Process(
             target=_run_work, args=(child_pipe, self.label, device, REAL_ROWS.tensors, work, arguments), daemon=True
         )
-        self._process.start()
+        with stop_opencv_threads():
+            self._process.start()
         self.pid: int = self._process.pid
         child_pipe.close()
 

@@ -55,3 +55,17 @@ def test_trial_retains_freed_memory_as_a_server_does(monkeypatch, tmp_path) -> N
     trial = trials.Trial(config.members[0], None, np.arange(1))
     (retained,) = trials.run_trials(config, tmp_path, [trial], lambda *_: None)
     assert retained > 120
+
+
+@pytest.mark.lengthy
+def test_trial_runs_after_opencv_has_started_its_threads(monkeypatch, tmp_path) -> None:
+    import cv2
+
+    cv2.setNumThreads(2)
+    cv2.resize(np.zeros((1000, 1000, 3), np.uint8), (1500, 1500))
+    monkeypatch.setattr(trials, "_run_trial", lambda *_: f"{cv2.getNumThreads()} thread")
+    config = make_config({"shape": [2]})
+    trial = trials.Trial(config.members[0], None, np.arange(1))
+
+    assert trials.run_trials(config, tmp_path, [trial], lambda *_: None) == ["1 thread"]
+    assert cv2.getNumThreads() == 2
