@@ -57,7 +57,7 @@ class ItemService(InferenceService):
         Raises:
             RequestError: 503 until the ensemble has been ready once, and 413 if the items can never fit.
         """
-        if not self._was_ready:
+        if not self._was_ready[0]:
             self._check_ready()
         shapes: list[tuple[int, ...] | None] = list(request.shapes)
         sizes = [request.rows * prod(shape) * self._itemsizes[index] for index, shape in enumerate(request.shapes)]
