@@ -47,10 +47,6 @@ def add_nodes(kwok: Kwok) -> Iterator[Callable[..., None]]:
         for manifest in nodes:
             manifest["metadata"]["labels"] |= OWN_NODES
         names.extend(kwok.add(*nodes))
-        wait_for(lambda: not any(map(read_taints, names)), "the removal of the not-ready taints")
-
-    def read_taints(name: str) -> object:
-        return kwok.plane.admin.get(f"/api/v1/nodes/{name}")["spec"].get("taints")
 
     yield add
     kwok.remove(names)

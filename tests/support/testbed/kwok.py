@@ -162,11 +162,14 @@ class Kwok:
         self.plane.admin.merge(path, {"status": {**status, "containerStatuses": containers}})
 
     def _ready(self) -> set[str]:
-        return {
-            node["metadata"]["name"]
-            for node in self.plane.admin.items("/api/v1/nodes")
-            if any(c["type"] == "Ready" and c["status"] == "True" for c in node["status"].get("conditions", []))
-        }
+        """Return the nodes that accept pods. The taint of a new node is removed only after it has become ready."""
+        names = set()
+        for node in self.plane.admin.items("/api/v1/nodes"):
+            conditions = {condition["type"]: condition["status"] for condition in node["status"].get("conditions", [])}
+            taints = {taint["key"] for taint in node["spec"].get("taints", [])}
+            if conditions.get("Ready") == "True" and "node.kubernetes.io/not-ready" not in taints:
+                names.add(node["metadata"]["name"])
+        return names
 
     def _condition(self, name: str, condition: Mapping[str, str]) -> None:
         path = f"/api/v1/nodes/{name}"
