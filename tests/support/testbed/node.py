@@ -9,7 +9,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -137,7 +137,11 @@ class Node:
             check=True,
         )
         pids = [int(line.split()[0]) for line in listed.stdout.splitlines()[1:]]
-        return {_innermost(pid): pid for pid in pids}
+        processes = {}
+        for pid in pids:
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has exited since the listing
+                processes[_innermost(pid)] = pid
+        return processes
 
     def kill(self) -> None:
         """Kill the kubelet, containerd and all containers at once, as in a power failure."""
