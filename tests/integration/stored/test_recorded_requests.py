@@ -1,7 +1,7 @@
-"""The folders that `save` wrote in releases 0.7.0 and 0.8.0 give the responses that their servers gave.
+"""The folders that `save` wrote since release 0.7.0 give the responses that their servers gave.
 
-Release 0.7.0 has a folder for each mode of `save`, and 0.8.0 has one for each way to run `predict`. `train.py` and
-`record.py` beside them show how they were written.
+Releases 0.7.0 and 0.9.0 have a folder for each form of `save`, and 0.8.0 has one for each way to run `predict`.
+`train.py` and `record.py` beside them show how they were written.
 """
 
 from __future__ import annotations
@@ -24,9 +24,22 @@ from support.main_job import Workspace
 STORED = Path(__file__).parents[2] / "unit" / "stored"
 RELEASE_7 = ("postprocess", "json", "unbatched", "tensors", "fallbacks", "single-rows", "no-functions", "eager")
 RELEASE_8 = ("planned", "loop", "original", "whole", "batched", "list-of-one")
+RELEASE_9 = (
+    "project",
+    "project-secrets",
+    "predict",
+    "predict-frame",
+    "rule",
+    "combine",
+    "postprocess",
+    "batched",
+    "files",
+    "models",
+)
 FOLDERS = [
     *(pytest.param(STORED / "91e13555" / "saved" / name, id=f"0.7.0-{name}") for name in RELEASE_7),
     *(pytest.param(STORED / "72232c88" / "saved" / name, id=f"0.8.0-{name}") for name in RELEASE_8),
+    *(pytest.param(STORED / "ce7b9f9c" / "saved" / name, id=f"0.9.0-{name}") for name in RELEASE_9),
 ]
 
 pytestmark = [

@@ -29,6 +29,7 @@ MIB = 2**20
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/edition.json"))
 RELEASE_7_MANIFESTS = list(json.loads((Path(__file__).parent / "91e13555" / "hashes.json").read_text()))
 RELEASE_8_MANIFESTS = list(json.loads((Path(__file__).parent / "72232c88" / "hashes.json").read_text()))
+RELEASE_9_MANIFESTS = list(json.loads((Path(__file__).parent / "ce7b9f9c" / "hashes.json").read_text()))
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -170,6 +171,7 @@ def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
         ("f7ceee30", "saved/python-member/ensemble.yaml"),
         *(("91e13555", manifest) for manifest in RELEASE_7_MANIFESTS),
         *(("72232c88", manifest) for manifest in RELEASE_8_MANIFESTS),
+        *(("ce7b9f9c", manifest) for manifest in RELEASE_9_MANIFESTS),
     ],
 )
 def test_upgrade_changes_no_hash_of_a_generated_manifest(commit: str, manifest: str) -> None:
