@@ -1273,11 +1273,11 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
-                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'gpu',
-                      'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records', 'varying_results'].filter(name,
-                      dyn(self).options[?name].hasValue()).size()
+                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'sideEffects',
+                      'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records', 'side_effects',
+                      'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
-                      exactResults, listRecords, gpu, varyingResults
+                      exactResults, listRecords, sideEffects, gpu, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1394,6 +1394,9 @@ spec:
                         - exactResults <boolean>: JSON responses keep a result that is a list of one number. Default: false.
 
                         - listRecords <boolean>: Each record is a bare list, which the only input holds. Default: false.
+
+                        - sideEffects <boolean>: The functions write or send something, so they run only for a client''s record,
+                        and once. Default: false.
 
                         - gpu <object>: The workers of `predict` run on GPUs, with all its models.
 

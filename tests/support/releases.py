@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+RELEASE_9 = "ce7b9f9c"
+"""It had the version 0.9.0."""
 PREVIOUS_RELEASE = "72232c88"
 PREVIOUS_VERSION = "0.8.0"
 RELEASE_7 = "91e13555"

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 
-CURRENT_RELEASE = 9
+CURRENT_RELEASE = 10
 UNRECORDED_RELEASE = 4
 """The last release whose operator did not record runtimes."""
 RUNTIME_TOO_OLD = "RuntimeTooOld"
@@ -94,6 +94,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.listRecords": 9,
     "transforms.options.gpu": 9,
     "transforms.options.varyingResults": 9,
+    "transforms.options.sideEffects": 10,
     "transforms.options.inputs.jsonOnlyKeys": 8,
     "transforms.options.outputs.jsonOnlyKeys": 8,
     "members.engines.pin=*pipeline*": 8,

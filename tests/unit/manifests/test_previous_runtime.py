@@ -24,12 +24,21 @@ from ensemble_operator.manifests.transform_profiling import build_transform_prof
 from ensemble_runtime.config import Partition, RuntimeConfig
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
-from support.releases import PREVIOUS_RELEASE, RELEASE_4, RELEASE_5, RELEASE_6, RELEASE_7, ROOT, extract_release
+from support.releases import (
+    PREVIOUS_RELEASE,
+    RELEASE_4,
+    RELEASE_5,
+    RELEASE_6,
+    RELEASE_7,
+    RELEASE_9,
+    ROOT,
+    extract_release,
+)
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
-COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, 7: RELEASE_7, CURRENT_RELEASE - 1: PREVIOUS_RELEASE}
+COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, 7: RELEASE_7, 8: PREVIOUS_RELEASE, CURRENT_RELEASE - 1: RELEASE_9}
 TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
 OPERATOR_FIELDS = {
     "inPlace",

@@ -48,6 +48,9 @@ class FunctionsOptions(TransformOptions):
     sent_records: bool = Field(False, description="The functions get the records of a JSON request as they were sent.")
     exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
     list_records: bool = Field(False, description="Each record is a bare list, which the only input holds.")
+    side_effects: bool = Field(
+        False, description="The functions write or send something, so they run only for a client's record, and once."
+    )
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
     varying_results: tuple[tuple[str, ...], ...] = Field(
         (),
