@@ -8,7 +8,7 @@ import io
 import json
 import sys
 
-from ensemble_operator.entry_points import ensemblectl
+from ensemblectl.__main__ import ensemblectl
 
 
 def request_help(command: str) -> dict[str, object]:

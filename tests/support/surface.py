@@ -1,7 +1,8 @@
 """Reads the public surface from the code.
 
-Each line holds a kind, a name and the promise in JSON. Record a release with
-`python tests/support/surface.py > tests/unit/surface/COMMIT.tsv`, and never edit a recorded file.
+Each line holds a kind, a name and the promise in JSON. The snapshot has the lines that the user docs of the latest
+release show. Replace it at a release with `python tests/support/surface.py > tests/unit/surface/released.tsv`.
+Between releases, delete a line only together with an upgrade step in the changelog.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, Protocol
 
 import typer
@@ -26,24 +27,20 @@ import yaml
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from ensemble_runtime.config import MOVED_MODULES
-
 ROOT = Path(__file__).parents[2]
-MODULES = (
-    "ensemble_runtime.config",
-    "ensemble_runtime.errors",
-    "ensemble_operator.api",
-    "ensemble_operator.profiles.profile",
-    "ensemble_operator.inventory.device",
-)
-"""The public modules, including their submodules."""
-PLANNER = "ensemble_operator.planner"
-"""Public only through its `__all__`. Earlier releases also promised its submodules."""
+SNAPSHOT = ROOT / "tests" / "unit" / "surface" / "released.tsv"
 PLUGINS = "ensemble_runtime.plugins"
-"""Public only through its `__all__`."""
-TOOLKIT = ("ensemblectl", "ensemblectl.plugins", "ensemble_operator.inference", "ensemble_operator.plugins")
-"""Public only through their `__all__`."""
-SNAPSHOTS = sorted((ROOT / "tests" / "unit" / "surface").glob("*.tsv"))
+EXPORTING_MODULES = (PLUGINS, "ensemblectl", "ensemblectl.plugins", "ensemble_operator.planner")
+"""Public through their `__all__`."""
+PUBLIC_CLASSES = (
+    "ensemble_runtime.config.RuntimeConfig",
+    "ensemble_operator.api.ensemble.InferenceEnsemble",
+    "ensemble_operator.profiles.profile.Point",
+    "ensemble_operator.profiles.profile.Profile",
+    "ensemble_operator.inventory.device.Device",
+)
+NAMED_KINDS = ("command", "option", "config", "transform file", "transform option", "label", "reason", "attribute")
+"""The code also has internal names of these kinds, so only those that the user docs show are promised."""
 BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "maxLength", "minItems", "maxItems")
 
 Line = tuple[str, str, dict[str, Any]]
@@ -62,44 +59,30 @@ def surface() -> Iterator[Line]:
     yield from _package()
     yield from _entry_points()
     yield from _base_classes()
-    for name in (*MODULES, *MOVED_MODULES):
-        yield from _module(importlib.import_module(name))
-    yield from _exports(importlib.import_module(PLANNER))
-    yield from _exports(importlib.import_module(PLUGINS))
-    for name in TOOLKIT:
-        yield from _exports(importlib.import_module(name))
+    yield from _python_names()
 
 
 def list_promises() -> Iterator[Line]:
-    """Yield the lines of a new snapshot. A Python name is in it if it is released, or if an `__all__` lists it."""
-    released = {line.split("\t")[1] for file in SNAPSHOTS for line in file.read_text().splitlines()}
-    lines = list(surface())
-    exported = set()
-    for module in (name for kind, name, _ in lines if kind == "module"):
-        for export in getattr(importlib.import_module(module), "__all__", ()):
-            exported |= {module, f"{module}.{export}"}
-    classes = exported - {name for kind, name, _ in lines if kind == "module"}
-
-    for kind, name, promise in lines:
-        is_public = name in released or name in exported or name.rpartition(".")[0] in classes
-        if kind not in ("module", "name", "import"):
+    """Yield the lines of a new snapshot."""
+    pages = [page for page in ROOT.glob("docs/**/*.md") if page.parent.name != "design"]
+    pages += [ROOT / "README.md", *ROOT.glob("examples/*/README.md"), *ROOT.glob("examples/plugin/**/*.py")]
+    text = "\n".join(page.read_text() for page in pages)
+    for kind, name, promise in surface():
+        if kind not in NAMED_KINDS or is_documented(kind, name, text):
             yield kind, name, promise
-        elif is_public:
-            yield kind.replace("import", "name"), name, promise
 
 
-def import_promise(kind: str, name: str) -> dict[str, Any] | None:
-    """Import a released module or Python name as a user would, and return its promise, or None if it is gone."""
-    try:
-        thing = pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
-        return None
-    if kind == "module":
-        return {} if inspect.ismodule(thing) else None
-    if inspect.ismodule(thing):
-        return None  # a submodule hides the name
-    # Snapshots list the `cls` of a class method.
-    return _signature(thing.__func__ if inspect.ismethod(thing) else thing)
+def is_documented(kind: str, name: str, text: str) -> bool:
+    """Return whether the text of the user docs shows a name."""
+    if name.startswith("ensemble-runtime "):  # most of its subcommands are internal, and have common words as names
+        program, subcommand, *_ = name.split()
+        if not subcommand.startswith("-") and f"{program} {subcommand}" not in text:
+            return False
+    if kind == "label":
+        return name in text
+    word = re.split(r"[ .]", name)[-1]
+    is_positional = word.startswith("<")
+    return is_positional or re.search(rf"(?<![\w-]){re.escape(word)}(?![\w-])", text) is not None
 
 
 def _commands() -> Iterator[Line]:
@@ -143,11 +126,7 @@ def _argparse(name: str, parser: argparse.ArgumentParser) -> Iterator[Line]:
 
 def _documents() -> Iterator[Line]:
     from ensemble_operator.api.crd import crds
-    from ensemble_runtime.commands.model_files import FetchRequest
-    from ensemble_runtime.commands.profiling import PairsRequest, PartitionRequest, ProfileRequest
     from ensemble_runtime.config import RuntimeConfig
-    from ensemblectl.local.measured_plans import _StoredPlans
-    from ensemblectl.local.profile_store import _StoredProfile
 
     for crd in crds().values():
         kind, version = crd["spec"]["names"]["kind"], crd["spec"]["versions"][0]
@@ -157,12 +136,8 @@ def _documents() -> Iterator[Line]:
         yield from _fields("field", kind, version["schema"]["openAPIV3Schema"], {})
         for column in version["additionalPrinterColumns"]:
             yield "column", f"{kind} {column['name']}", {}
-    documents: dict[str, type[BaseModel]] = {
-        model.__name__: model for model in (RuntimeConfig, FetchRequest, ProfileRequest, PairsRequest, PartitionRequest)
-    }
-    for name, model in (documents | {"file of a profile": _StoredProfile, "file of a plan": _StoredPlans}).items():
-        schema = model.model_json_schema(by_alias=True)
-        yield from _fields("field", name, schema, schema.get("$defs", {}))
+    schema = RuntimeConfig.model_json_schema(by_alias=True)
+    yield from _fields("config", "RuntimeConfig", schema, schema["$defs"])
 
 
 def _transforms() -> Iterator[Line]:
@@ -213,13 +188,11 @@ def _endpoints() -> Iterator[Line]:
     from ensemble_runtime.gateway.http.app import build_app
     from ensemble_runtime.gateway.protocol.parser import REQUEST_PARAMETERS, SIGNALS
 
-    for role, shard in (("route", None), ("route of a shard", object())):
-        inference: Any = SimpleNamespace(
-            config=SimpleNamespace(shard=shard, serving=Serving()), pipeline=None, clients=None
-        )
-        for route in build_app(inference).router.routes():
-            assert route.resource is not None
-            yield role, f"{route.method} {route.resource.canonical}", {}
+    config = SimpleNamespace(shard=None, serving=Serving())
+    inference: Any = SimpleNamespace(config=config, pipeline=None, clients=None)
+    for route in build_app(inference).router.routes():
+        assert route.resource is not None
+        yield "route", f"{route.method} {route.resource.canonical}", {}
     for parameter in sorted(REQUEST_PARAMETERS):
         yield "parameter", parameter, {}
     for signal in SIGNALS:
@@ -335,6 +308,8 @@ def _entry_points() -> Iterator[Line]:
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     for group, names in project["entry-points"].items():
+        if group in ("ensembles.commands", "ensembles.hooks"):
+            continue  # no manifest or flag names these implementations
         for name in names:
             yield "entry point", f"{group} {name}", {}
 
@@ -361,47 +336,36 @@ def _format_method(base: type, name: str) -> str:
     return f"{name}({', '.join(inspect.signature(method).parameters)})"
 
 
-def _module(module: ModuleType) -> Iterator[Line]:
-    yield "module", module.__name__, {}
-    definer = MOVED_MODULES.get(module.__name__, module.__name__)
-    for name, thing in sorted(vars(module).items()):
-        if name.startswith("_") or inspect.ismodule(thing):
-            continue
-        home = getattr(thing, "__module__", None)
-        if isinstance(home, str) and not home.startswith(("ensemble_", "ensemblectl")):
-            continue  # third-party imports are not part of the surface
-        if home and home != definer and module.__name__ != "ensemble_runtime.config":
-            # Only `config` promises its re-exports. Elsewhere, an import just shows that a name has moved.
-            for _, path, promise in _name(f"{module.__name__}.{name}", thing):
-                yield "import", path, promise
-            continue
-        yield from _name(f"{module.__name__}.{name}", thing)
-    for below in pkgutil.iter_modules(getattr(module, "__path__", ())):
-        yield from _module(importlib.import_module(f"{module.__name__}.{below.name}"))
+def _python_names() -> Iterator[Line]:
+    from ensemble_runtime import errors
+
+    names = list(PUBLIC_CLASSES)
+    names += [f"{errors.__name__}.{name}" for name in vars(errors) if name.endswith("Error")]
+    for module in EXPORTING_MODULES:
+        names += [f"{module}.{name}" for name in sorted(importlib.import_module(module).__all__)]
+
+    for name in names:
+        thing = pkgutil.resolve_name(name)
+        yield "name", name, _signature(thing)
+        if isinstance(thing, type):
+            yield from _attributes(name, thing)
 
 
-def _exports(module: ModuleType) -> Iterator[Line]:
-    yield "module", module.__name__, {}
-    for name in sorted(module.__all__):
-        yield from _name(f"{module.__name__}.{name}", getattr(module, name))
-
-
-def _name(name: str, thing: Any) -> Iterator[Line]:
-    yield "name", name, _signature(thing)
-    if isinstance(thing, type):
-        for inner in sorted(key for key in vars(thing) if not key.startswith("_")):
-            member = inspect.getattr_static(thing, inner)
-            callable_ = member if inspect.isfunction(member) else getattr(member, "__func__", None)
-            yield "name", f"{name}.{inner}", _signature(callable_) if callable_ else {}
+def _attributes(path: str, cls: type) -> Iterator[Line]:
+    """Yield a class's public attributes, including those that it inherits from the project's classes."""
+    names: set[str] = set()
+    for base in cls.__mro__:
+        if base.__module__.startswith("ensemble"):
+            names.update(name for name in vars(base) if not name.startswith("_"))
+    for name in sorted(names):
+        attribute = inspect.getattr_static(cls, name)
+        function = attribute if inspect.isfunction(attribute) else getattr(attribute, "__func__", None)
+        yield "attribute", f"{path}.{name}", _signature(function) if function else {}
 
 
 def _signature(thing: Any) -> dict[str, Any]:
     if isinstance(thing, type) and issubclass(thing, BaseModel):
-        return {
-            "parameters": [
-                [name, "KEYWORD_ONLY", not field.is_required()] for name, field in thing.model_fields.items()
-            ]
-        }
+        return {}  # documents are promised by their fields
     try:
         parameters = inspect.signature(thing).parameters.values() if callable(thing) else ()
     except ValueError:

@@ -44,11 +44,15 @@ def run(program: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(
     ("entry", "module", "extra"),
-    [("ensemblectl", "typer", "cli"), ("kubectl_ensemble", "typer", "cli"), ("ensemble_operator", "kopf", "operator")],
+    [
+        ("ensemblectl.__main__:ensemblectl", "typer", "cli"),
+        ("ensemblectl.__main__:kubectl_ensemble", "typer", "cli"),
+        ("ensemble_operator.entry_points:ensemble_operator", "kopf", "operator"),
+    ],
 )
 def test_a_command_names_the_extra_that_it_lacks(entry: str, module: str, extra: str) -> None:
     absent = f"import sys; sys.modules['{module}'] = None; sys.argv = ['x', 'status']"
-    done = run(f"{absent}; from ensemble_operator.entry_points import {entry}; {entry}()")
+    done = run(f"{absent}; import pkgutil; pkgutil.resolve_name({entry!r})()")
     assert done.returncode == 1 and done.stderr.count("\n") == 1
     assert f"{module} is not installed; {suggest_extras(extra)}" in done.stderr
 
@@ -121,7 +125,7 @@ def test_the_operators_help_lists_its_settings() -> None:
 
 def test_commands_compute_in_one_thread() -> None:
     """OpenBLAS threads make planning for low latency six times slower."""
-    command = "from ensemble_operator.entry_points import ensemblectl; import sys; sys.argv = ['x', '--version']"
+    command = "from ensemblectl.__main__ import ensemblectl; import sys; sys.argv = ['x', '--version']"
     threads = "import numpy, threadpoolctl; print({pool['num_threads'] for pool in threadpoolctl.threadpool_info()})"
     done = run(f"{command}\ntry:\n    ensemblectl()\nexcept SystemExit:\n    {threads}")
     assert done.stdout.splitlines()[-1] == "{1}", done.stderr

@@ -324,7 +324,7 @@ class EnsembleSpec(Schema):
             [
                 *check_exclusions(self),
                 *self._check_combination(evaluated=TO_EVALUATE not in (info.context or ())),
-                *self.serving.contradictions(self.combination.rule, combined),
+                *self.serving.contradictions(combined),
                 *self._check_devices(),
             ]
         )

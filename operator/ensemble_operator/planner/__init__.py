@@ -16,7 +16,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from ensemble_operator.planner._aliases import ALIASES, install_released_modules
 from ensemble_operator.planner.model.plan import Plan
 from ensemble_operator.planner.model.problem import Fold, OpenStages, PlanMember, Problem
 from ensemble_operator.planner.model.transforms import TransformPlan, TransformStage
@@ -68,9 +67,4 @@ def __getattr__(name: str) -> object:
     for module, names in _LAZY_EXPORTS.items():
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)
-    if name in ALIASES:
-        return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-
-
-install_released_modules()

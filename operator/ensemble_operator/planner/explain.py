@@ -9,7 +9,6 @@ from itertools import islice
 
 import numpy as np
 
-from ensemble_operator.planner._aliases import forward_released_names
 from ensemble_operator.planner.model.instance import Instance, Matrix, build_instance, to_mib
 from ensemble_operator.planner.model.plan import Plan
 from ensemble_operator.planner.model.simplex import SteadyState
@@ -206,6 +205,3 @@ def _describe_only_placement(instance: Instance, matrix: Matrix, device: int, me
         return "the plan has no other device that the member may use and has a profile for"
     were_all_tried = len(instance.list_distinct_devices(matrix)) <= _MAX_ALTERNATIVES
     return "no other device has enough free memory" if were_all_tried else ""
-
-
-forward_released_names(__name__)

@@ -10,7 +10,6 @@ from typing import Any
 
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner._aliases import keep_released_attributes
 from ensemble_operator.planner.model.plan import Plan
 from ensemble_operator.planner.model.problem import Problem
 from ensemble_operator.planner.solve import EVALUATIONS, make_plan
@@ -33,7 +32,6 @@ class OneMore:
     """False if the search was stopped early, so that a longer one may find a better plan."""
 
 
-@keep_released_attributes("saving")
 @dataclass(frozen=True, slots=True)
 class Saving:
     """A comparison of a cascade with the best plan that runs every member on every row."""

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.planner._aliases import forward_released_names
 from ensemble_operator.planner.evaluate import build_plan, build_predicted_plan, given_plan
 from ensemble_operator.planner.model.instance import build_instance
 from ensemble_operator.planner.model.plan import Plan
@@ -137,6 +136,3 @@ class _Planner:
 def _reevaluate_plan(problem: Problem, plan: Plan) -> Plan:
     cells = {(device.node, device.name, member): batch_size for device, member, batch_size in plan.cells}
     return given_plan(problem, cells)
-
-
-forward_released_names(__name__)

@@ -9,10 +9,10 @@ from pydantic import Field
 
 from ensemble_runtime.commands.base import CACHE, Command
 from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.config.transforms.spec import TransformSpec
 
 

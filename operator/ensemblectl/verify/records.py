@@ -13,8 +13,8 @@ import numpy as np
 
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import ColumnType, Datatype
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.tables.column_values import NULL_TEXT
 from ensemblectl.client.inference import predict
 from ensemblectl.client.server import ServedModel, TensorMetadata, post_json

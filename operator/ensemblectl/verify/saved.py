@@ -17,8 +17,8 @@ from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.samples import Samples, read_samples
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
 from ensemble_runtime.config.transforms.spec import find_results_key, list_varying_keys
 from ensemble_runtime.errors import EnsembleError, VerificationError

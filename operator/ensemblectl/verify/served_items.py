@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemblectl.client.server import ServedModel
 from ensemblectl.integration_registry import find_hook
 from ensemblectl.messages import note

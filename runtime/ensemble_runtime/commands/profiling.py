@@ -40,7 +40,6 @@ class ProfileRequest(Schema):
     data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
     verification: Verification | None = optional("The samples file, whose rows replace synthetic ones.")
     turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
-    background: bool = Field(False, description="Ignored; earlier releases send it.")
     known: tuple[KnownSize, ...] = Field(
         (), description="Existing points of one member and device, for which only fusion and layers are profiled."
     )

@@ -151,9 +151,7 @@ def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
     yield from _check_columns(ensemble)
     yield from _check_returns(ensemble)
     yield from _check_detectors(ensemble)
-    yield from check_stacking(
-        ensemble.inputs, ensemble.outputs, ensemble.members, ensemble.combination, ensemble.serving
-    )
+    yield from check_stacking(ensemble.inputs, ensemble.outputs, ensemble.members)
 
 
 def _check_fields(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]:

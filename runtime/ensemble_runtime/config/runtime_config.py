@@ -203,7 +203,7 @@ class RuntimeConfig(Schema):
         for path, message in (
             *check_exclusions(self),
             *check_ensemble(self, is_shard=self.shard is not None),
-            *self.serving.contradictions(self.combination.rule, combined),
+            *self.serving.contradictions(combined),
         ):
             raise ValueError(f"{format_path(path)}: {message}")
         if unserved := members - {c.member for c in self.cells}:

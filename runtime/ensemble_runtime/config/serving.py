@@ -218,9 +218,8 @@ class Serving(Schema):
         "Probability of its positive class, as for a binary booster. Default: all outputs."
     )
 
-    def contradictions(self, rule: str, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
+    def contradictions(self, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
         """Yield the path and message of each setting that conflicts with another or the `combined` member count."""
-        del rule  # a released argument; `config.features` has the rules that a quorum excludes
         taken: dict[int, str] = {}
         for name, port in self.ports.items():
             if port in taken:

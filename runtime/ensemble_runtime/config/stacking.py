@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ensemble_runtime.config.base import Datatype, OutputKind
-from ensemble_runtime.config.combination import Combination, FieldError
+from ensemble_runtime.config.combination import FieldError
 from ensemble_runtime.config.member import Member, Stack, TensorSpec
-from ensemble_runtime.config.serving import Serving
 
 
 def is_stacked(inputs: Sequence[TensorSpec]) -> bool:
@@ -47,14 +46,9 @@ def stacked_output(outputs: Sequence[TensorSpec]) -> int:
 
 
 def check_stacking(
-    inputs: Sequence[TensorSpec],
-    outputs: Sequence[TensorSpec],
-    members: Sequence[Member],
-    combination: Combination,
-    serving: Serving,
+    inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], members: Sequence[Member]
 ) -> Iterator[FieldError]:
     """Yield the errors in the members' levels and the stacked inputs."""
-    del combination, serving  # released arguments; `config.features` has the settings that levels exclude
     for i, spec in enumerate(outputs):
         if spec.stack is not None:
             yield ("outputs", i, "stack"), "only inputs have this field; remove it"

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from ensemble_runtime.compare.tolerances import FP32, HALF, INT8, TF32
-from ensemble_runtime.compare.tolerances import Tolerance as Tolerance  # a released name of this module
+from ensemble_runtime.compare.tolerances import FP32, HALF, INT8, TF32, Tolerance
 from ensemble_runtime.config.base import DeviceKind, Precision
 
 

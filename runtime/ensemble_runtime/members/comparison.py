@@ -9,9 +9,8 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.compare.comparators import compare_boxes, compare_labels, compare_values, measure_scale
 from ensemble_runtime.compare.targets import separate_targets
-from ensemble_runtime.compare.tolerances import is_reduced_precision
+from ensemble_runtime.compare.tolerances import Tolerance, is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.config.tolerances import Tolerance
 
 Row = Sequence[Array]
 """One array for each tensor, without the batch axis."""

@@ -1,20 +1,13 @@
-"""The released Python interface still holds: nothing is gone, and accepted arguments have only widened."""
+"""What the user docs of the latest release show still holds: nothing is gone, and accepted values have only widened."""
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from ensemble_operator import planner
-from ensemble_runtime import errors
-from support.surface import PLANNER, SNAPSHOTS, import_promise, list_promises, surface
+from support.surface import SNAPSHOT, is_documented, surface
 
 LOWER, UPPER = ("minimum", "exclusiveMinimum", "minItems"), ("maximum", "exclusiveMaximum", "maxLength", "maxItems")
-CONDITIONAL_DEFAULTS = {
-    f"InferenceEnsemble.spec.rollout.analysis.{field}" for field in ("minAgreement", "minMemberAgreement", "tolerance")
-}
-"""Since 0.8.0, these defaults apply only beside a limit that the user has set; see `config/test_analysis.py`."""
 
 
 def describe_break(old: dict[str, Any], new: dict[str, Any]) -> str | None:
@@ -51,47 +44,33 @@ def _compare_parameters(old: list[list[Any]], new: list[list[Any]]) -> str | Non
     return f"asks for {asked}" if asked else None
 
 
-@pytest.mark.parametrize("snapshot", SNAPSHOTS, ids=lambda path: path.stem)
-def test_released_surface_is_not_removed_or_narrowed(snapshot: Path) -> None:
-    now = {
-        ("name" if kind == "import" else kind, name): json.loads(json.dumps(promise, default=str))
-        for kind, name, promise in surface()
-    }
+def test_released_surface_is_not_removed_or_narrowed() -> None:
+    now = {(kind, name): json.loads(json.dumps(promise, default=str)) for kind, name, promise in surface()}
     faults = []
-    for line in snapshot.read_text().splitlines():
+    for line in SNAPSHOT.read_text().splitlines():
         kind, name, promise = line.split("\t")
-        current = import_promise(kind, name) if name.startswith(PLANNER) else now.get((kind, name))
-        released = json.loads(promise)
-        if name in CONDITIONAL_DEFAULTS:
-            released.pop("default", None)
-        fault = "is gone" if current is None else describe_break(released, current)
+        current = now.get((kind, name))
+        fault = "is gone" if current is None else describe_break(json.loads(promise), current)
         if fault:
             faults.append(f"{kind} {name} {fault}")
     assert not faults, "\n".join(faults)
 
 
 @pytest.mark.parametrize(
-    ("kind", "name"),
-    [("module", "missing"), ("module", "Plan"), ("name", "missing"), ("name", "Plan.missing"), ("name", "solve")],
+    ("kind", "name", "expected"),
+    [
+        ("option", "ensemble-runtime serve --updates", True),
+        ("option", "ensemble-runtime serve --update", False),
+        ("option", "ensemble-runtime serve <config>", True),
+        ("command", "ensemble-runtime fetch", False),
+        ("config", "RuntimeConfig.cells[].batchSize", True),
+        ("config", "RuntimeConfig.cells[].batch", False),
+        ("label", "ensembles.dev/fetch", False),
+    ],
 )
-def test_import_by_name_reports_what_is_gone(kind: str, name: str) -> None:
-    assert import_promise(kind, f"{PLANNER}.{name}") is None
-
-
-@pytest.mark.lengthy
-def test_new_name_is_public_only_if_it_is_exported(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"HELPER": 1, "EXPORTED": 2, "__all__": ["EXPORTED"]}.items():
-        monkeypatch.setattr(errors, name, value, raising=False)
-
-    names = {name.removeprefix("ensemble_runtime.errors.") for _, name, _ in list_promises()}
-
-    assert {"EXPORTED", "EnsembleError", "ensemblectl.Ensemble.predict"} <= names
-    assert "HELPER" not in names
-
-
-def test_only_the_exports_of_the_planner_enter_a_new_snapshot() -> None:
-    names = [name.removeprefix(f"{PLANNER}.") for _, name, _ in surface() if name.startswith(f"{PLANNER}.")]
-    assert {name.partition(".")[0] for name in names} == set(planner.__all__)
+def test_only_names_that_the_docs_show_are_promised(kind: str, name: str, expected: bool) -> None:
+    text = "Run `ensemble-runtime serve --updates FILE` to fetch models with another `batchSize`."
+    assert is_documented(kind, name, text) is expected
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import DataError
 from ensemblectl.data.file_layout import Item
 from ensemblectl.verify.expected import pair_with_expected

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.compare.differences import ValuePair
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.files import TextFormat
 from ensemblectl.predict.run import Predictions

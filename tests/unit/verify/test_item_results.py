@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import DataError
 from ensemblectl.verify.expected import pair_with_expected
 from ensemblectl.verify.item_results import compare_pair, measure_difference

@@ -25,8 +25,8 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 from threadpoolctl import threadpool_limits
 
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import Combination, Member, TensorSpec
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import ModelInvalidError
 from ensemblectl.verify.commands import (
     DataFile,

@@ -3,7 +3,3 @@
 `pipeline` describes the workers. `queueing` estimates their latency fast enough for the search, and `simulation` gives
 the figures that a plan reports. `prediction` applies both to a scored matrix.
 """
-
-from ensemble_operator.planner._aliases import forward_released_names
-
-forward_released_names(__name__)

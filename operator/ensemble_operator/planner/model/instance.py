@@ -16,7 +16,6 @@ import numpy.typing as npt
 
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner._aliases import keep_released_attributes
 from ensemble_operator.planner.model.problem import PlanMember, Problem
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind
@@ -33,7 +32,6 @@ UNAVAILABLE_BYTES = 2**62
 _KIND_ORDER = {DeviceKind.GPU: 0, DeviceKind.SIMULATED: 1, DeviceKind.CPU: 2}
 
 
-@keep_released_attributes("instance")
 @dataclass(frozen=True)
 class Instance:
     """A problem as arrays, over D devices, T device types, M members and K options.

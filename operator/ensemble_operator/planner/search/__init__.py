@@ -9,7 +9,3 @@ The other modules go beyond the paper. `bound` limits the rate of any matrix, an
 further start. `price_guided` and `local` escape the optima of the greedy step. `multi_start` runs all of them in order,
 and `goals` applies it to each objective.
 """
-
-from ensemble_operator.planner._aliases import forward_released_names
-
-forward_released_names(__name__)

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from ensemble_operator.planner._aliases import keep_released_attributes
 
-
-@keep_released_attributes("search")
 @dataclass
 class Budget:
     """A search budget: a number of matrix evaluations, and a `stop` callback."""

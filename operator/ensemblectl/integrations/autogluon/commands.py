@@ -9,10 +9,10 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from ensemble_runtime.commands.base import Command
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.integrations.autogluon.options import FOLD_FORMAT
 from ensemblectl.verify.commands import DataFile, MemberCheck
 

@@ -16,8 +16,9 @@ import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare.requests import StoredRequest
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline
