@@ -24,7 +24,6 @@ from ensemble_runtime.config.transforms.spec import (
     derive_row_signature,
     derive_signatures,
     find_functions_options,
-    find_results_key,
     format_file_key,
     get_memory_budget,
     is_batched,
@@ -89,7 +88,7 @@ def is_profiled_on_samples(spec: EnsembleSpec) -> bool:
     """Return whether the transforms need a record of `verification`, because saved functions have no example."""
     if not spec.transforms or spec.verification is None:
         return False
-    return spec.transforms[0].type == FunctionsOptions.type_name and find_results_key(spec.transforms) is None
+    return spec.transforms[0].type == FunctionsOptions.type_name
 
 
 def build_profile_request(spec: EnsembleSpec, transforms: tuple[TransformSpec, ...] | None = None) -> dict[str, object]:

@@ -11,8 +11,8 @@ from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.profile import ModelProfile, ProfiledLayer, ProfiledTransform
 from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_runtime.config import Partition
-from ensemble_runtime.config.base import legacy_device_types
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.migrations.profiles import list_stored_device_types
 
 MIB = 2**20
 
@@ -85,7 +85,7 @@ class ProfileTable:
 def list_profile_types(device_type: str) -> tuple[str, ...]:
     """Return the types whose profiles apply to a device type, the most accurate first."""
     generic = to_generic_type(device_type)
-    return tuple(dict.fromkeys((device_type, generic, *legacy_device_types(generic))))
+    return tuple(dict.fromkeys((device_type, *list_stored_device_types(generic))))
 
 
 def build_table(profiles: Iterable[Profile]) -> ProfileTable:

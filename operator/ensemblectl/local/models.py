@@ -27,7 +27,7 @@ from ensemble_runtime.config.base import format_path
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
 from ensemble_runtime.config.outputs import find_warnings
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import TransformSpec, has_gpu_function
+from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec, has_gpu_function
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
@@ -76,9 +76,9 @@ def fetch_transform_file(transform: TransformSpec, role: str) -> Path:
     return fetch_models([Member(name=role, model=transform.files[role].source)])[role].path
 
 
-def fetch_samples_file(verification: Verification) -> Path:
+def fetch_samples_file(file: Verification | TransformFile) -> Path:
     """Return the local path of a samples file, after its digest has been checked."""
-    return fetch_models([Member(name="samples", model=verification.source)])["samples"].path
+    return fetch_models([Member(name="samples", model=file.source)])["samples"].path
 
 
 def fetch_missing(members: Iterable[Member]) -> None:

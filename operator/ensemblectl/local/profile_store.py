@@ -15,7 +15,6 @@ import fcntl
 import logging
 import os
 import platform
-import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -28,7 +27,7 @@ from pydantic import ConfigDict, Field, ValidationError
 from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import ProfileKey, ProfileTable, build_table, get_key, merge_profiles
 from ensemble_runtime.config import BatchSize, Partition, Schema, Sha256
-from ensemble_runtime.config.base import legacy_device_types
+from ensemble_runtime.migrations.profiles import find_profile_file, list_stored_device_types
 
 FORMAT_VERSION = 1
 """The format version of a profile file. Files of the first release have no version and the same format."""
@@ -161,9 +160,10 @@ class ProfileStore:
     def _read(
         self, digest: str, device_type: str, precision: str, partition: Partition | None
     ) -> _StoredProfile | None:
-        names = (device_type, *legacy_device_types(device_type))
+        names = list_stored_device_types(device_type)
         paths = [self._path(digest, name, precision, partition) for name in names]
-        path = next((found for path in paths if (found := self._find_file(path)) is not None), paths[0])
+        files = (find_profile_file(path, self._size) for path in paths)
+        path = next(filter(None, files), paths[0])
         try:
             stored = _StoredProfile.model_validate_json(path.read_bytes())
         except FileNotFoundError:
@@ -172,21 +172,6 @@ class ProfileStore:
             logger.warning("cannot read profile %s; measuring it again: %s", path, str(error).splitlines()[0])
             return None
         return stored.model_copy(update={"device_type": device_type}) if self._sample in (None, stored.sample) else None
-
-    def _find_file(self, path: Path) -> Path | None:
-        """Find a profile's file. A file without a row size is adopted unless one exists for any size."""
-        if path.exists():
-            return path
-        whole = path.with_name(path.name.removesuffix(f"{self._size}.json"))
-        plain = whole.with_name(f"{whole.name}.json")
-        if path == plain or not plain.exists():
-            return None
-        sized = re.compile(rf"{re.escape(whole.name)}\.\d+B\.json")
-        if any(sized.fullmatch(other.name) for other in path.parent.iterdir()):
-            return None
-        with suppress(OSError):  # the file is still usable on a read-only or linkless file system
-            path.hardlink_to(plain)  # files are replaced, never modified in place
-        return plain
 
     def _get_host(self, device_type: str) -> str | None:
         return self._host if any(part.startswith("cpu-") for part in device_type.split(":")) else None

@@ -35,10 +35,9 @@ def check_saved_results(file: Path, report: OptimizationReport, members: Sequenc
     optimized = tuple(member.model_copy(update=changes.get(member.name)) for member in manifest.ensemble.spec.members)
     mismatches = verify_saved(update_spec(manifest, members=optimized), saved, None).describe_mismatches()
     if mismatches:
-        stored = "the file `results`" if saved.file is None else "`verification`"
         raise DataError(
             f"--write: {file} is unchanged, because the ensemble would differ from the results of `save` "
-            f"({mismatches[0]}); raise --agreement, or remove {stored}"
+            f"({mismatches[0]}); raise --agreement, or remove `verification`"
         )
 
 

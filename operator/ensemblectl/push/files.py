@@ -15,14 +15,14 @@ from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.model_files import FetchedFile
 from ensemble_runtime.config import Member, ModelSource
-from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
 from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
+from ensemble_runtime.migrations.saved_folders import OLD_SAMPLES_FIELDS
 from ensemblectl.local.models import fetch_models
 
 SAMPLES_FIELD = ("spec", "verification")
-DATA_FIELDS = (SAMPLES_FIELD, ("spec", "explanation", "background"), ("spec", "transforms", 0, "files", RESULTS_ROLE))
+DATA_FIELDS = (SAMPLES_FIELD, ("spec", "explanation", "background"), *OLD_SAMPLES_FIELDS)
 """The files that contain records of the user's data."""
 _BLOCK_BYTES = 2**20
 

@@ -15,7 +15,6 @@ from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
-from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.server import ServedModel, describe_model, discover_model
@@ -67,7 +66,6 @@ from ensemblectl.verify.saved import (
     SavedResults,
     add_saved_comparisons,
     read_current_results,
-    remove_results_file,
     request_saved,
     verify_saved,
 )
@@ -166,7 +164,7 @@ def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
     saved = read_current_results(manifest.ensemble.spec)
     installed = verify(manifest, options, saved)
     samples = installed.samples
-    if samples is not None and saved is not None and saved.file is not None:
+    if samples is not None and saved is not None:
         # The results of the user's own objects are a better reference than any that a server can record.
         samples = replace(samples, requests=saved.samples.requests, provenance=saved.samples.provenance)
         samples = remove_members(samples, samples.provenance.clock.members)
@@ -213,7 +211,6 @@ def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResult
     """Check the results of whole items, and then the members on the rows that the transforms make."""
     spec = manifest.ensemble.spec
     rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
-    manifest = remove_results_file(manifest)
     with start_server(manifest) as server:
         served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
         results = request_saved(server, saved, options.tolerance) if saved else None
@@ -230,14 +227,13 @@ def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResult
     if not compare and not record:
         return Verification(report)
     photos = _build_photo_checker(options)
-    has_stored_items = saved is not None or find_results_key(spec.transforms) is not None
     members, samples = check_members_on_rows(
         manifest,
         served,
         options.tolerance,
         compare=compare,
         record=record,
-        record_items=not has_stored_items,
+        record_items=saved is None,
         photos=photos,
     )
     if report.saved or covers_transforms(spec, members):

@@ -13,23 +13,23 @@ from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest, update_spec
+from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.transforms.functions import RESULTS_ROLE
-from ensemble_runtime.config.transforms.spec import find_results_key, list_varying_keys
+from ensemble_runtime.config.transforms.spec import list_varying_keys
 from ensemble_runtime.errors import EnsembleError, VerificationError
-from ensemble_runtime.functions.results import compute_fingerprint, read_results
+from ensemble_runtime.migrations.results import migrate_ensemble_digest
+from ensemble_runtime.migrations.saved_folders import find_saved_samples
 from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, decode_texts, pair_results
 from ensemble_runtime.verification.digests import hash_ensemble
 from ensemblectl.client.files import to_object_array
 from ensemblectl.client.inference import predict
 from ensemblectl.client.server import read_speedups
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError
-from ensemblectl.local.models import fetch_samples_file, fetch_transform_file
+from ensemblectl.local.models import fetch_samples_file
 from ensemblectl.local.private_server import OfflineServer
 from ensemblectl.messages import note, progress
 from ensemblectl.verify.flips import judge_flips
@@ -48,8 +48,7 @@ class SavedResults:
     samples: Samples
     is_current: bool
     """Whether the results apply to the ensemble as it is now."""
-    file: Path | None = None
-    """The samples file. None for a folder of release 0.6.0, which has no values between the steps."""
+    file: Path
 
 
 @dataclass(frozen=True)
@@ -73,15 +72,16 @@ def read_saved_results(spec: EnsembleSpec) -> SavedResults | None:
     Raises:
         EnsembleError: The file is missing or damaged.
     """
-    if spec.transforms and find_results_key(spec.transforms) is not None:
-        stored = read_results(fetch_transform_file(spec.transforms[0], RESULTS_ROLE))
-        return SavedResults(Samples({}, (), requests=stored.cases), stored.fingerprint == compute_fingerprint(spec))
-    if spec.verification is None:
+    source = find_saved_samples(spec.transforms, spec.verification)
+    if source is None:
         return None
-    file = fetch_samples_file(spec.verification)
+    file = fetch_samples_file(source)
     samples = read_samples(file)
-    digest = samples.provenance.saved_ensemble
-    return None if digest is None else SavedResults(samples, digest == hash_ensemble(spec), file)
+    if samples.provenance.saved_ensemble is None:
+        return None
+    current = hash_ensemble(spec)
+    stored = migrate_ensemble_digest(samples.provenance.saved_ensemble, current, spec.model_dump(mode="json"))
+    return SavedResults(samples, stored == current, file)
 
 
 def read_current_results(spec: EnsembleSpec) -> SavedResults | None:
@@ -89,8 +89,6 @@ def read_current_results(spec: EnsembleSpec) -> SavedResults | None:
     try:
         saved = read_saved_results(spec)
     except EnsembleError as error:
-        if find_results_key(spec.transforms) is not None:
-            raise
         note(f"cannot use the stored samples: {error}")  # `--write` must be able to replace a damaged file
         return None
     if saved is not None and not saved.is_current:
@@ -99,29 +97,18 @@ def read_current_results(spec: EnsembleSpec) -> SavedResults | None:
     return saved
 
 
-def remove_results_file(manifest: Manifest) -> Manifest:
-    """Return a manifest of release 0.6.0 without the file, with which a mismatch would stop the server."""
-    spec = manifest.ensemble.spec
-    if find_results_key(spec.transforms) is None:
-        return manifest
-    first, *others = spec.transforms or ()
-    files = {role: file for role, file in (first.files or {}).items() if role != RESULTS_ROLE}
-    return update_spec(manifest, transforms=(first.model_copy(update={"files": files}), *others))
-
-
 def verify_saved(manifest: Manifest, saved: SavedResults, tolerance: float | None) -> VerificationReport:
     """Start the ensemble with the checks of a replica, and compare its results.
 
     Raises:
         EnsembleError: It does not start for another reason than the steps in the report, or a request fails.
     """
-    manifest = remove_results_file(manifest)
     records = sum(request.items for request in saved.samples.requests)
     report = VerificationReport(records, records)
     try:
-        running = start_server(manifest, checks_samples=saved.file is not None)
+        running = start_server(manifest, checks_samples=True)
     except RuntimeEndedError as error:
-        if error.exit_code != VerificationError.exit_code or saved.file is None:
+        if error.exit_code != VerificationError.exit_code:
             raise
         report = replace(report, steps=check_steps(manifest, saved.file, saved.samples))
         if not report.is_mismatch:
@@ -157,7 +144,7 @@ def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served
     report = replace(report, devices=served.devices, speedups=served.speedups)
     comparisons = served.compare()
     has_differences = any(comparison.mismatched_rows for comparison in comparisons)
-    if not has_differences or saved.file is None:
+    if not has_differences:
         return replace(report, saved=comparisons)
 
     steps = check_steps(manifest, saved.file, saved.samples)

@@ -41,6 +41,7 @@ from ensemble_runtime.config.model_description import ColumnSignature, FeatureUs
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.migrations.names import parse_source
 from ensemble_runtime.tables.frames import map_row_groups
 
 ENTRY_FILE = "model.py"
@@ -323,7 +324,8 @@ def instantiate_class(path: Path, class_name: str, create: Callable[[Any, Path],
         try:
             with _isolated_module(file, folder) as module, contextlib.redirect_stdout(sys.stderr):
                 # Not imported, since cached bytecode beside the file is not covered by its digest.
-                exec(compile(file.read_bytes(), file, "exec", dont_inherit=True), vars(module))  # noqa: S102
+                code = compile(parse_source(file.read_bytes(), str(file)), file, "exec", dont_inherit=True)
+                exec(code, vars(module))  # noqa: S102
                 instance = create(getattr(module, class_name), folder)
         except (Exception, SystemExit) as error:
             lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(file)]

@@ -27,6 +27,7 @@ from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.requests import Provenance, RowBatch, StoredRequest, Tensors
 from ensemble_runtime.compare.subsets import MAX_VALUES, is_large_row, take_subset
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.migrations.results import read_results
 
 FORMAT_VERSION = 3
 MAX_ROWS = 256
@@ -164,7 +165,12 @@ def decode_samples(file: Path | IO[bytes], max_requests: int | None = None) -> S
     """Decode a samples file. `read_samples` lists what a damaged one raises."""
     with zipfile.ZipFile(file) as archive:
         _check_entry_sizes({entry.filename: entry.file_size for entry in archive.infolist()})
-        return _decode_entries(archive, max_requests)
+        results = read_results(archive, max_requests)
+        if results is None:
+            return _decode_entries(archive, max_requests)
+    requests = [StoredRequest(*tensors) for tensors in results.requests]
+    _check_requests(requests)
+    return Samples({}, (), requests=requests, provenance=Provenance(saved_ensemble=results.ensemble_digest))
 
 
 def read_samples(path: Path, max_requests: int | None = None) -> Samples:

@@ -22,8 +22,6 @@ Sha256 = Annotated[str, StringConstraints(pattern=r"^[0-9a-f]{64}$")]
 BatchSize = Annotated[int, Field(ge=1, le=65536)]
 
 
-_DROPPED_SEPARATOR = re.compile(r"(?<=\dgb)(?=[a-z])|(?<=\b\d{4})(?=\d{4}\b)")
-"""Matches the position of a dropped separator, as in MIG-1g.10gbme and RTX-60008000."""
 _NOT_IN_LABELS = re.compile(r"[^A-Za-z0-9_.: -]")
 
 
@@ -35,13 +33,6 @@ def device_type(product: str) -> str:
     1g.10gb+me`` ends in ``MIG-1g.10gbme``. The function is idempotent.
     """
     return "-".join(_NOT_IN_LABELS.sub("", product).split())
-
-
-@lru_cache(maxsize=4096)
-def legacy_device_types(type_: str) -> tuple[str, ...]:
-    """Return the spellings of a device type in profiles of the first release, which kept or replaced separators."""
-    names = (_DROPPED_SEPARATOR.sub(sign, type_) for sign in "+/-.")
-    return tuple(name for name in names if name != type_)
 
 
 def format_path(path: tuple[str | int, ...]) -> str:

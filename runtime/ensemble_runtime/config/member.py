@@ -36,6 +36,7 @@ from ensemble_runtime.config.base import (
 )
 from ensemble_runtime.config.calibration import MAX_CALIBRATION_LENGTH, Calibration
 from ensemble_runtime.config.formats import FormatName, format_info
+from ensemble_runtime.migrations.engines import migrate_engine_pattern
 from ensemble_runtime.versions import pins
 
 ModelTensorName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
@@ -569,16 +570,22 @@ class Member(Schema):
         """Return those of the ensemble's outputs that the member has."""
         return tuple(spec for spec in outputs if self.returns is None or spec.name in self.returns)
 
+    @property
+    def engine_pins(self) -> tuple[str, ...]:
+        """The patterns of `engines.pin`, with the current names of their engines."""
+        pins = (self.engines and self.engines.pin) or ()
+        return tuple(map(migrate_engine_pattern, pins))
+
     def is_engine_pinned(self, name: str) -> bool:
         """Return whether `engines.pin` names an engine."""
-        return any(fnmatchcase(name, pattern) for pattern in (self.engines and self.engines.pin) or ())
+        return any(fnmatchcase(name, pattern) for pattern in self.engine_pins)
 
     def allows_engine(self, name: str) -> bool:
         """Return whether an engine, named ``<framework>.<kind>.<name>``, may be tried."""
         if self.engines is None:
             return True
         kind = name.rpartition(".")[0]
-        has_rival = any(fnmatchcase(kind, pattern.rpartition(".")[0]) for pattern in self.engines.pin or ())
+        has_rival = any(fnmatchcase(kind, pattern.rpartition(".")[0]) for pattern in self.engine_pins)
         is_disabled = any(fnmatchcase(name, pattern) for pattern in self.engines.disable or ())
         return not is_disabled and (self.is_engine_pinned(name) or not has_rival)
 

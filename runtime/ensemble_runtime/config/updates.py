@@ -26,7 +26,7 @@ from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.config.sizes import batches_in_flight
-from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, find_results_key, list_transform_files
+from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.errors import ManifestError
 
@@ -283,8 +283,6 @@ def _check_fitted_files(running: RuntimeConfig, desired: RuntimeConfig) -> Itera
             yield f"{key} has no `sha256`"
         if source.secret_name is not None:
             yield f"{key} is downloaded with a Secret, which the serving container does not have"
-        if key == find_results_key(desired.transforms):
-            yield f"{key} is from release 0.6.0, and is checked only at startup"
 
 
 def list_postponable_members(config: RuntimeConfig) -> set[str]:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import IO, Any
 
 from ensemble_runtime.devices.captured_models import load_script_module
+from ensemble_runtime.migrations.names import migrate_name
 
 
 @dataclass(frozen=True)
@@ -52,10 +53,10 @@ class _Unpickler(pickle.Unpickler):
 
 
 def find_placed_class(module: str, name: str, find: Callable[[str, str], Any], placement: Placement) -> Any:
-    """Return what an unpickler's `find` does, or a replacement that loads tensors with a placement."""
+    """Return what an unpickler's `find` does for a stored name, or a replacement that loads with a placement."""
     if (module, name) == ("torch.storage", "_load_from_bytes"):  # it has no `map_location`
         return partial(_load_storage, placement)
-    target = find(module, name)
+    target = find(*migrate_name(module, name))
     if target is load_script_module:
         return partial(target, device=placement.device, widens_halves=placement.widens_halves)
     return target

@@ -26,6 +26,7 @@ from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import GuardedModel, pad_batches, unwrap_engine
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.migrations.engines import migrate_engine_pattern
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.util.registry import Registry
 
@@ -80,7 +81,7 @@ def check_engine_names(member: Member) -> None:
     if settings is None:
         return
     for entry in (*(settings.pin or ()), *(settings.disable or ())):
-        if not fnmatch.filter(names, entry):
+        if not fnmatch.filter(names, migrate_engine_pattern(entry)):
             raise ModelInvalidError(f"`engines`: '{entry}' matches no engine; expected one of {', '.join(names)}")
 
 

@@ -12,8 +12,8 @@ hold.
 
 `archive` holds the layout beside the pickled code. In a transform worker, `separate` runs preprocessing with `combine`
 or `postprocess`, and `predict` a function that calls its models itself. `member` runs a model that could not be
-exported. `results` reads the stored results of release 0.6.0, which `verification` has replaced.
+exported.
 
-Saved folders are stored data: the layout, the archive's entries, and the names that pickles and generated members
-import from this package must stay readable.
+Saved folders are stored data. A change to the layout or the archive's entries needs a migration, and so does a move of
+anything that pickles and generated members name; see `migrations`.
 """

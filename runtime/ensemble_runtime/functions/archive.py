@@ -11,16 +11,19 @@ import threading
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any, NoReturn
+from types import MappingProxyType
+from typing import Any, NoReturn
 
 from pydantic import BaseModel
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
-from ensemble_runtime.devices.placement import ON_CPU, Placement, load_pickle
+from ensemble_runtime.devices.placement import ON_CPU, Placement, find_placed_class, load_pickle
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.functions.settings import Settings, apply_settings
+from ensemble_runtime.migrations import proxies
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.util.optional_dependencies import preload
 from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
@@ -35,6 +38,7 @@ PLACEMENT_KEY = "placement"
 """The entry of the loaded objects with the `Placement` in which their code runs, or None if it runs as it is."""
 
 _HEADER, _LAYOUT, _OBJECTS = "header.json", "layout.json", "objects.pkl"
+_NO_FILES: Mapping[str, Path] = MappingProxyType({})
 _modules_lock = threading.RLock()
 
 
@@ -108,16 +112,16 @@ def list_folders(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.Path, bytes
         yield folder, (folder / _LAYOUT).read_bytes(), archive.getinfo(f"{folder.name}/{_OBJECTS}").file_size
 
 
-def read_layout(root: Path | zipfile.Path) -> bytes:
-    """Return the layout of an archive as JSON."""
-    return (root / _LAYOUT).read_bytes()
+def read_layout(root: Path | zipfile.Path, files: Mapping[str, Path] = _NO_FILES) -> bytes:
+    """Return the layout of an archive as JSON. `files` are those of its transform, if it belongs to one."""
+    return proxies.migrate_layout((root / _LAYOUT).read_bytes(), files)
 
 
 def read_archive(
     root: Path | zipfile.Path,
     threads: int,
     placement: Placement = ON_CPU,
-    load: Callable[[IO[bytes], Placement], Any] = load_pickle,
+    files: Mapping[str, Path] = _NO_FILES,
 ) -> tuple[bytes, Mapping[str, Any]]:
     """Return the layout as JSON, and the unpickled objects, whose estimators use at most `threads` threads.
 
@@ -132,8 +136,7 @@ def read_archive(
     if header.keras_backend is not None:
         os.environ["KERAS_BACKEND"] = header.keras_backend
     try:
-        with (root / _OBJECTS).open("rb") as file:
-            objects = load(file, placement)
+        objects = _load_objects(root, threads, placement, files)
     except ImportError as error:
         raise ModelInvalidError(f"{summarize_error(error)}; {_suggest_packages(header, error)}") from error
     if "torch" in to_versions(header.pins):
@@ -143,7 +146,18 @@ def read_archive(
     limit_estimator_threads([objects, module_globals], threads)
     needs_placement = header.had_gpu or placement != ON_CPU
     with use_own_modules(objects):
-        return read_layout(root), {**objects, PLACEMENT_KEY: placement if needs_placement else None}
+        return read_layout(root, files), {**objects, PLACEMENT_KEY: placement if needs_placement else None}
+
+
+def _load_objects(root: Path | zipfile.Path, threads: int, placement: Placement, files: Mapping[str, Path]) -> Any:
+    def read_objects(folder: zipfile.Path, widens_halves: bool) -> Mapping[str, Any]:
+        return read_archive(folder, threads, replace(placement, widens_halves=widens_halves))[1]
+
+    with (root / _OBJECTS).open("rb") as file:
+        if not proxies.has_proxies((root / _LAYOUT).read_bytes()):
+            return load_pickle(file, placement)
+        find_class = functools.partial(find_placed_class, placement=placement)
+        return proxies.load_with_models(file, files, proxies.Loaders(find_class, read_objects))
 
 
 @contextmanager

@@ -241,7 +241,7 @@ class PredictLayout(_Stored):
     runs_alone: bool = False
     """Whether each such batch has only one record."""
     digests: dict[str, str] = {}
-    """The SHA-256 digest of each member's file. Release 0.8.0 has them with its models, in `OriginalLayout`."""
+    """The SHA-256 digest of each member's file."""
     widens_halves: bool = False
     """See `Placement`. It applies only on a CPU."""
     gpu: GpuLayout | None = Field(None, exclude_if=not_)

@@ -54,19 +54,6 @@ class OriginalModels:
         """By name, the least recently used first."""
         self._lock = threading.Lock()
 
-    @property
-    def digests(self) -> dict[str, str]:
-        """The digest of each member's file, by the name in the manifest."""
-        digests: dict[str, str] = {}
-        for stored in self._stored.values():
-            digests |= stored.layout.digests
-        return digests
-
-    @property
-    def widens_halves(self) -> bool:
-        """Whether the placement of any model does."""
-        return any(stored.layout.widens_halves for stored in self._stored.values())
-
     def load(self, name: str, ensemble: Transformable | None) -> Mapping[str, Any]:
         """Return the pickled objects of a model.
 
@@ -94,10 +81,10 @@ class OriginalModels:
         except ModelInvalidError as error:
             raise TransformError(f"the original model '{name}' cannot be loaded: {error}") from error
 
-        sys.modules.update(self.add_modules(objects[MODULES_KEY]))
+        sys.modules.update(self._add_modules(objects[MODULES_KEY]))
         return objects
 
-    def add_modules(self, modules: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _add_modules(self, modules: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the user's modules of all pickles. Each has only those attributes that its own code names."""
         for name, module in modules.items():
             shared = self._own_modules.setdefault(name, module)

@@ -90,7 +90,7 @@ def flatten_arguments(arguments: object, *, keeps_methods: bool = True) -> tuple
     """Return the structure and the arrays of a preprocessing function's result. A scalar is part of the structure.
 
     Args:
-        keeps_methods: Whether a dataclass or a named tuple with methods is an object. In release 0.6.0, none was.
+        keeps_methods: Whether a dataclass or a named tuple with methods is an object.
 
     Raises:
         TypeError: It holds an object that cannot travel to a member.

@@ -22,7 +22,7 @@ class SavedTorchCallable(SavedCallable):
     """The base of the class in such a member's ``model.py``."""
 
     tf32_flags = (True, True)
-    """Whether the user allowed TF32 in matrix products, and in cuDNN. Before release 0.8.0, neither was stored."""
+    """Whether the user allowed TF32 in matrix products, and in cuDNN."""
     has_autocast = False
     """Whether the code applies autocast itself. Its other lines may rely on FP32."""
 

@@ -9,13 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, RESULTS_ROLE, FunctionsOptions
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, read_layout
 from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout
 from ensemble_runtime.functions.records import Items
 from ensemble_runtime.functions.result_writer import ResultWriter
-from ensemble_runtime.functions.results import read_results
 from ensemble_runtime.functions.row_order import PermutedRowsError
 from ensemble_runtime.functions.rows import RowCodec
 from ensemble_runtime.functions.sent_records import RecordReader, SentItem
@@ -25,7 +24,6 @@ from ensemble_runtime.transforms.base import (
     Transform,
     TransformContext,
     TransformError,
-    take_row,
 )
 from ensemble_runtime.transforms.checks import convert_errors
 from ensemble_runtime.transforms.records import RecordTransform, RunContext
@@ -46,7 +44,7 @@ class SavedFunctions(Transform[FunctionsOptions]):
         super().__init__(options, context)
         with zipfile.ZipFile(context.files[FUNCTIONS_ROLE]) as archive:
             root = zipfile.Path(archive)
-            self.layout = EnsembleLayout.model_validate_json(read_layout(root))
+            self.layout = EnsembleLayout.model_validate_json(read_layout(root, context.files))
             self._objects = self._read_objects(root)
         if options.last_function not in self._objects:
             raise ValueError("the option `postprocess` or `predict` does not match the saved functions; restore it")
@@ -76,15 +74,6 @@ class SavedFunctions(Transform[FunctionsOptions]):
                 message = " ".join(str(error).split())[:_MAX_MESSAGE_CHARACTERS]
                 raise _RejectedByFunctionError(f"function '{name}' raised {type(error).__name__}: {message}") from error
             raise TransformError(f"function '{name}' raised {summarize_error(error)}") from error
-
-    def make_example(self) -> Tensors | None:
-        """Return the first stored record of a folder from release 0.6.0. Later ones have it in `verification`."""
-        path = self.context.files.get(RESULTS_ROLE)
-        if path is None:
-            return None
-        item = take_row(read_results(path, max_cases=1).cases[0].inputs, 0)
-        unpadded = [spec.name for spec in self.context.items.inputs if spec.is_unpadded]
-        return item | {name: item[name].astype(object) for name in unpadded}
 
     def _make_argument(self, items: Items, function: str) -> Any:
         try:

@@ -13,17 +13,15 @@ import signal
 import socket
 import ssl
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import uvloop
 from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig, Serving
-from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.devices import discovery
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Lease, Pipeline
@@ -50,7 +48,6 @@ from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 if TYPE_CHECKING:
-    from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline
     from ensemble_runtime.gateway.grpc.server import GrpcPort
 
 _SWEEP_SECONDS = 1.0
@@ -366,28 +363,11 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
 
             dispatcher = TransformDispatcher(arena, doorbells.transforms[gateway], loop, gateway)
         watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway, dispatcher)
-        async with _checking_results(arena, watcher, gateway):
-            await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
+        await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     uvloop.run(main())
     return 0
-
-
-@asynccontextmanager
-async def _checking_results(arena: Arena, watcher: VersionWatcher, gateway: int) -> AsyncIterator[None]:
-    """Check the results of `save` beside the server, if there are any and this is the first gateway."""
-    if gateway or find_results_key(arena.config.transforms) is None:
-        yield
-        return
-    from ensemble_runtime.gateway.items.results_check import check_results_when_due  # imported on demand
-
-    pipeline = cast("ItemPipeline", watcher.pipeline)
-    check = asyncio.create_task(check_results_when_due(arena, pipeline))
-    try:
-        yield
-    finally:
-        check.cancel()
 
 
 def _freeze_gc() -> None:

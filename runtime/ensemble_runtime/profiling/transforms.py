@@ -27,6 +27,7 @@ from ensemble_runtime.config.transforms.spec import derive_request_signature, ge
 from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
 from ensemble_runtime.devices.threads import limit_program_threads
 from ensemble_runtime.errors import DataError, EnsembleError
+from ensemble_runtime.migrations.saved_folders import find_saved_samples
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
@@ -138,10 +139,11 @@ class _Measurement:
 
 def _read_stored_requests(request: TransformProfileRequest, cache: Path) -> Sequence[StoredRequest]:
     """Return the requests of the samples file, if they have the inputs of the signature."""
-    if request.verification is None:
+    samples = find_saved_samples(request.transforms, request.verification)
+    if samples is None:
         return ()
     try:
-        file = fetch(request.verification.source, cache, max_bytes=MAX_FILE_BYTES)
+        file = fetch(samples.source, cache, max_bytes=MAX_FILE_BYTES)
         requests = read_samples(file.path, max_requests=_MAX_REQUESTS).requests
     except EnsembleError as error:  # `verify --write` must be able to replace a damaged file
         logger.warning("the transforms are profiled without the stored samples: %s", error)

@@ -19,7 +19,6 @@ MEMBER_COUNTERS = 4
 """Batches, rows, nanoseconds and errors, as for a cell."""
 
 _ERROR_BYTES = 1024
-_PATH_BYTES = 4096
 _WORKER_BYTES = 4096
 
 
@@ -34,7 +33,7 @@ class TransformTable:
         self._gateways = config.serving.gateway_count
         members = len(config.members)
         member_bytes = WORKER_SETS * (CACHE_BYTES + _WORKER_BYTES) + count * MEMBER_COUNTERS * 8
-        size = (count + 2) * _WORKER_BYTES + members * member_bytes + _PATH_BYTES + _ERROR_BYTES
+        size = (count + 2) * _WORKER_BYTES + members * member_bytes
         allocator = BumpAllocator(mmap.mmap(-1, size))
         # The supervisor.
         self.is_running = allocator.words(WORKER_SETS)
@@ -43,8 +42,6 @@ class TransformTable:
         self.restarts = allocator.words(count)
         self.killed_pids = allocator.words(count)
         """The last pid that SIGKILL or SIGTERM has ended. It is written before `pids` is cleared."""
-        self.results_path = SharedText(allocator.bytes(_PATH_BYTES))
-        """The file with the results of `save`, from the moment at which the first gateway can check them."""
         # The worker, and the supervisor after it has exited.
         self.ready = allocator.words(count)
         self.exits_since_ready = allocator.words(count)
@@ -80,8 +77,6 @@ class TransformTable:
         """By gateway: the requests whose items it holds."""
         self.hung_pids = allocator.words(count)
         """The pid of a worker that ignores a cancellation, for the supervisor to kill."""
-        self.has_checked_results = allocator.words(1)
-        self.results_error = SharedText(allocator.bytes(_ERROR_BYTES))
 
     def find_gateway(self, worker: int) -> int:
         """Return the gateway that a worker serves."""

@@ -12,9 +12,10 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from ensemble_runtime.config import ModelSource
+from ensemble_runtime.migrations.names import migrate_module, parse_source
+from ensemble_runtime.migrations.saved_folders import list_header_modules
 from ensemble_runtime.saved_objects import READ_ERRORS, list_pickled_modules
 from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
-from ensemble_runtime.versions.pins import SCIKIT_LEARN, to_versions
 
 _MAX_BYTES = 2**22
 _MAX_MODULES = 1024
@@ -51,30 +52,21 @@ def _list_importable_names(files: Iterable[str]) -> set[str]:
 
 
 def _list_archive_modules(archive: zipfile.ZipFile, user_modules: Collection[str]) -> list[str]:
-    modules = []
+    modules: list[str] = []
     for entry in archive.infolist():
         if entry.file_size > _MAX_BYTES:
             continue
         if entry.filename == "header.json":
-            modules += _list_saved_modules(archive.read(entry))
+            modules += map(migrate_module, list_header_modules(json.loads(archive.read(entry)), FORK_SAFE_PACKAGES))
         elif "model.py" in (entry.filename, entry.filename.partition("/")[2]):
             modules += _list_leading_imports(archive.read(entry), user_modules)
     return modules
 
 
-def _list_saved_modules(content: bytes) -> list[str]:
-    """Read the header of an archive of `save`. That of an earlier release names only distributions."""
-    header = json.loads(content)
-    if "modules" in header:
-        return list(map(str, header["modules"]))
-    packages = ["sklearn" if name == SCIKIT_LEARN else name for name in to_versions(tuple(map(str, header["pins"])))]
-    return [package for package in packages if package in FORK_SAFE_PACKAGES]
-
-
 def _list_leading_imports(code: bytes, user_modules: Collection[str]) -> list[str]:
     """Return the imports before any of the user's code, which may set a variable that a later import reads."""
     modules: list[str] = []
-    for statement in ast.parse(code).body:
+    for statement in parse_source(code).body:
         match statement:
             case ast.Expr(value=ast.Constant()):
                 continue

@@ -70,7 +70,6 @@ from ensemble_runtime.supervise.transform_workers import (
     find_hung_transform_workers,
     is_worker_needed,
     kill_children,
-    poll_results_check,
     read_load_error,
     reconcile_worker_sets,
     record_transform_exit,
@@ -653,7 +652,7 @@ class Supervisor:
                 self.arena.state[cell] = READY
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0
-        if not self._started and has_started(self.arena) and poll_results_check(self.arena, self.models):
+        if not self._started and has_started(self.arena):
             if self.updater is not None:
                 self.updater.schedule_tuning()  # first, so that a ready server reports it
             self.arena.starting[0] = 0

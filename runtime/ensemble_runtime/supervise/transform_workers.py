@@ -1,4 +1,4 @@
-"""The supervisor's rules for transform workers: their sets, exits, hangs, timeouts, and the check of results."""
+"""The supervisor's rules for transform workers: their sets, exits, hangs and timeouts."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
-from ensemble_runtime.config.transforms.spec import find_results_key
 from ensemble_runtime.engines.tuning_cache import TuningCache
-from ensemble_runtime.errors import EnsembleError, StartupError, VerificationError
+from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
 from ensemble_runtime.shm.transform_table import WORKER_SETS, format_transform_role
-from ensemble_runtime.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.supervise.processes import ProcessRecord, describe_status, error_from_exit_code, kill
 from ensemble_runtime.supervise.program_server import ProgramServer
 from ensemble_runtime.util.process import crash_hint
@@ -140,23 +138,6 @@ def read_load_error(arena: Arena, worker: int, status: int) -> EnsembleError:
     if message and code > 0:
         return error_from_exit_code(code, message)
     return StartupError(f"a transform worker {describe_status(status)} while starting{crash_hint(code)}")
-
-
-def poll_results_check(arena: Arena, models: Mapping[str, FetchedModel]) -> bool:
-    """Have the first gateway check the results of `save`, and return whether nothing remains to be checked.
-
-    Raises:
-        VerificationError: The replica does not reproduce them.
-    """
-    key = find_results_key(arena.config.transforms)
-    if key is None:
-        return True
-    table = arena.transforms
-    if not table.results_path.get():
-        table.results_path.set(str(verified_path(models[key]).absolute()))
-    if table.has_checked_results[0] and table.results_error.get():
-        raise VerificationError(table.results_error.get())
-    return bool(table.has_checked_results[0])
 
 
 def find_hung_transform_workers(

@@ -9,8 +9,7 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
-_STRAY_ARRAY = "allow_pickle"
-"""Older versions of `np.savez` do not know this keyword, and store its value as an array."""
+from ensemble_runtime.migrations.arrays import remove_stray_array
 
 
 def write_npz(file: Path | IO[bytes], arrays: Mapping[str, Any]) -> None:
@@ -26,14 +25,10 @@ def write_npz(file: Path | IO[bytes], arrays: Mapping[str, Any]) -> None:
 
 
 def load_numpy_file(file: Path | IO[bytes]) -> NDArray[Any] | Mapping[str, NDArray[Any]]:
-    """Return the array of an .npy file, or the arrays of an .npz file, which are read on access.
-
-    The result omits the stray array that `predict --save` of version 0.1.0 wrote with an older NumPy.
-    """
+    """Return the array of an .npy file, or the arrays of an .npz file, which are read on access."""
     loaded = np.load(file, allow_pickle=False)
     if isinstance(loaded, np.ndarray):
         return loaded
-    if _STRAY_ARRAY in loaded.files and np.ndim(loaded[_STRAY_ARRAY]) == 0:
-        loaded.files.remove(_STRAY_ARRAY)
+    remove_stray_array(loaded)
     arrays: Mapping[str, NDArray[Any]] = loaded
     return arrays

@@ -50,7 +50,7 @@ def list_unused_pins(member: Member, selected: Sequence[str], other_kinds: set[D
     # Pins of one kind are alternatives, of which a cell uses one.
     used_kinds = [_get_kind(engine) for engine in selected if member.is_engine_pinned(engine)]
     unused = []
-    for pin in member.engines.pin or ():
+    for pin in member.engine_pins:
         is_used = any(fnmatchcase(engine, pin) for engine in selected)
         has_used_alternative = any(fnmatchcase(kind, _get_kind(pin)) for kind in used_kinds)
         is_for_other_cells = _DEVICE_KINDS.get(_get_kind(pin).rpartition(".")[2]) in other_kinds

@@ -237,7 +237,6 @@ def test_engine_that_is_wrong_only_at_thresholds_is_rejected(tmp_path, monkeypat
 def test_manifest_that_names_the_removed_bitmask_engine_stays_valid(tmp_path):
     model, (specs, arrays) = train("XGBoost", NUMERIC), make_inputs(NUMERIC)
     target = open_target(save(model, tmp_path), specs, 2)
-    assert not load_engine("trees.cpu.bitmask").applies(target)
 
     for engines in (Engines(disable=("trees.cpu.bitmask",)), Engines(pin=("trees.cpu.bitmask",))):
         member = target.member.model_copy(update={"engines": engines})

@@ -1,21 +1,25 @@
 """The folders that `save` wrote in release 0.6.0 still serve, and give the results of plain Python.
 
-Their pickles and their generated `model.py` name classes of the runtime. The tests use only commands and HTTP, so they
-must pass unchanged when code moves to other modules. `train.py` beside the folders shows what was saved.
+Their pickles and their generated `model.py` name classes of the runtime. `train.py` beside the folders shows
+what was saved.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
 import sys
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
 import yaml
 
+from ensemblectl.manifest_file import read_manifest
+from ensemblectl.verify.saved import read_saved_results, verify_saved
 from support.fixed_profiles import add_fixed_profiles
 from support.main_job import Workspace, read_json
 
@@ -60,3 +64,29 @@ def test_stored_results_still_apply_and_match(name: str, tmp_path: Path) -> None
     for comparison in comparisons:
         assert comparison["rows"] >= 40
         assert not comparison["isMismatch"]
+
+
+def test_verify_finds_a_difference_from_the_stored_results(tmp_path: Path) -> None:
+    """A replica cannot check these results, because they lack the values between the steps."""
+    workspace = open_folder("rule", tmp_path)
+    file = workspace.folder / "results.npz"
+    old_digest = hashlib.sha256(file.read_bytes()).hexdigest()
+    with np.load(file) as stored:
+        doubled = {key: stored[key] * 2 if "/results/" in key else stored[key] for key in stored}
+    np.savez(file, **doubled)
+    manifest = workspace.folder / "ensemble.yaml"
+    manifest.write_text(manifest.read_text().replace(old_digest, hashlib.sha256(file.read_bytes()).hexdigest()))
+    saved = read_saved_results(read_manifest(manifest).ensemble.spec)
+
+    report = verify_saved(read_manifest(manifest), saved, None)
+
+    assert [comparison.is_mismatch for comparison in report.saved] == [True]
+
+
+def test_stored_results_do_not_apply_to_other_weights(tmp_path: Path) -> None:
+    manifest = open_folder("rule", tmp_path).folder / "ensemble.yaml"
+    assert read_saved_results(read_manifest(manifest).ensemble.spec).is_current
+
+    manifest.write_text(manifest.read_text().replace("weight: 3.0", "weight: 2.0"))
+
+    assert not read_saved_results(read_manifest(manifest).ensemble.spec).is_current

@@ -112,10 +112,9 @@ def test_invalid_values_and_oversized_updates_are_rejected() -> None:
         Update.parse(b" " * (MAX_UPDATE_BYTES + 1))
 
 
-def make_saved(digit: str, role: str = "functions", limit: int = 64, **file: Any) -> RuntimeConfig:
+def make_saved(digit: str, limit: int = 64, **file: Any) -> RuntimeConfig:
     """Return a saved ensemble whose transform file and examples follow from a digit."""
-    files = {"functions": {"uri": OLD["uri"], "sha256": OLD["sha256"]}}
-    files[role] = {"uri": f"https://models.example/{digit}", "sha256": digit * 64, **file}
+    files = {"functions": {"uri": f"https://models.example/{digit}", "sha256": digit * 64, **file}}
     city = {"name": "city", "datatype": "BYTES", "shape": [1], "examples": [digit], "maxBytes": limit}
     transform = {"type": "Functions", "allowCode": True, "files": files, "options": {"inputs": [city]}}
     inputs = [{"name": "x", "datatype": "FP32", "shape": [3], "examples": [digit]}]
@@ -136,9 +135,8 @@ def test_version_carries_transform_files_and_examples() -> None:
         ({"limit": 128}, "the signature (transforms[0].options.inputs[0].maxBytes)"),
         ({"trainedWith": ["pandas==9.0"]}, "the environment (transforms[0].files.functions.trainedWith)"),
         ({"sha256": None}, "no `sha256`"),
-        ({"role": "results"}, "checked only at startup"),
     ],
 )
 def test_other_changes_of_a_saved_ensemble_need_a_restart(change: dict[str, Any], cause: str) -> None:
-    running = make_saved("1", change.get("role", "functions"))
+    running = make_saved("1")
     assert cause in check_in_place(running, make_saved("2", **change)).reason

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from ensemble_operator.api.manifest import load_profiles
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileRequest, build_table, merge_profiles, parse_model_profiles
-from ensemble_runtime.config.base import legacy_device_types
+from ensemble_runtime.migrations.profiles import list_stored_device_types
 
 A, B = "a" * 64, "b" * 64
 
@@ -34,7 +34,7 @@ wants = st.builds(
 
 @given(st.sampled_from(["NVIDIA-A100-SXM4-40GB", "NVIDIA-A100-80GB-PCIe-MIG-1g.10gb", "cpu-16", "sim-1000"]))
 def test_most_device_types_have_no_legacy_name(device_type: str) -> None:
-    assert not legacy_device_types(device_type)
+    assert list_stored_device_types(device_type) == (device_type,)
 
 
 def test_a_written_profile_is_found_under_the_present_name_of_its_device_type() -> None:

@@ -25,7 +25,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Occupant
 from ensemble_operator.inventory.usage import PodUsage
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.base import legacy_device_types
+from ensemble_runtime.migrations.profiles import list_stored_device_types
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -376,7 +376,7 @@ def _count_by_class(devices: Iterable[Device]) -> dict[DeviceClass, int]:
 
 def _is_same_gpu(existing: Device, device: Device) -> bool:
     """Return whether this is the allocated GPU, and not another one that has taken its name."""
-    alike = device.type == existing.type or device.type in legacy_device_types(existing.type)
+    alike = device.type in list_stored_device_types(existing.type)
     return alike and device.uuid == existing.uuid
 
 

@@ -101,7 +101,7 @@ def _choose_python(needs: Needs, versions: TrainingVersions, variant: str) -> st
 
 
 def _reject_local_packages(names: set[str]) -> None:
-    """Reject the pins of private packages, which a handwritten manifest or a folder of release 0.6.0 may have."""
+    """Reject the pins of private packages, whose wheels are not beside the model."""
     public_names = {*read_image_versions("full"), *_OPENCV_BUILDS, "torchaudio"}
     local_names = sorted(filter(_is_installed_from_url, names - public_names))
     if local_names:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ensemble_runtime.migrations.saved_folders import list_old_entries
 from ensemblectl.local.training.wheels import PACKAGES
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.distributions.wheels import is_saved_wheel
@@ -26,8 +27,6 @@ GENERATED = ".generated.json"
 
 DRAFT_PREFIX = ".save-"
 
-_OLD_RESULTS = "results.npz"
-"""Release 0.6.0 wrote it in place of the samples."""
 _HEADING = b"# Written by ensemblectl.save"
 _ENTRIES = (MEMBERS, FUNCTIONS, ORIGINALS, SAMPLES, BACKGROUND, GENERATED)
 
@@ -80,8 +79,7 @@ def _replace_entries(draft: Path, folder: Path, earlier: Path) -> None:
     process leaves a manifest with the user's settings.
     """
     moves = _list_wheel_moves(draft / PACKAGES, folder / PACKAGES, earlier)
-    has_old_results = f"./{_OLD_RESULTS}".encode() in _read_manifest(folder)
-    names = [*_ENTRIES, _OLD_RESULTS] if has_old_results else list(_ENTRIES)
+    names = [*_ENTRIES, *list_old_entries(_read_manifest(folder))]
     if (folder / PROJECT / PROJECT_ARCHIVE).exists() or not (folder / PROJECT).exists():
         names.append(PROJECT)
     elif (draft / PROJECT).exists():

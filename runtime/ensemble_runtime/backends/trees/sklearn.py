@@ -42,6 +42,7 @@ from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.migrations.names import load_with_joblib
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.versions.pins import format_release, parse_release
 
@@ -124,10 +125,8 @@ def _is_skops(path: Path) -> bool:
 def load_estimator(path: Path) -> Any:
     """Load a skops file or a pickle. The caller has checked the opt-in for a pickle."""
     if not is_zip(path):
-        import joblib
-
         try:
-            return joblib.load(path)
+            return load_with_joblib(path)
         except (ImportError, AttributeError) as error:
             remedy = (
                 "install the packages and versions of training, or put your own module beside the pickle, where "

@@ -6,9 +6,9 @@ from pydantic import Field
 
 from ensemble_runtime.config.base import Schema, optional
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+from ensemble_runtime.migrations.saved_folders import OLD_FUNCTIONS_ROLES
 
 FUNCTIONS_ROLE = "functions"
-RESULTS_ROLE = "results"
 ORIGINALS_ROLE = "originals"
 PROJECT_ROLE = "project"
 LARGE_FILE_ROLES = tuple(f"project-{number}" for number in range(1, 129))
@@ -27,12 +27,12 @@ class GpuNeeds(Schema):
 
 
 class FunctionsOptions(TransformOptions):
-    """Runs the file `functions` of `ensemblectl.save`. Only folders of release 0.6.0 have the file `results`."""
+    """Runs the file `functions` of `ensemblectl.save`."""
 
     type_name = "Functions"
     implementation = "ensemble_runtime.functions.loading:load_functions"
     required_files = (FUNCTIONS_ROLE,)
-    optional_files = (RESULTS_ROLE, ORIGINALS_ROLE, PROJECT_ROLE, *LARGE_FILE_ROLES)
+    optional_files = (*OLD_FUNCTIONS_ROLES, ORIGINALS_ROLE, PROJECT_ROLE, *LARGE_FILE_ROLES)
     runs_code = True
     has_expensive_calls = True
     overlaps_batches = True

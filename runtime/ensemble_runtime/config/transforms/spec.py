@@ -16,7 +16,7 @@ from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
-from ensemble_runtime.config.transforms.functions import RESULTS_ROLE, FunctionsOptions
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.padding import check_padding
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
@@ -227,13 +227,6 @@ def count_transform_workers(transforms: Sequence[TransformSpec] | None, serving:
 def format_file_key(index: int, role: str) -> str:
     """Return the field path of a transform's file. It is also its key among the members' fetched files."""
     return f"transforms[{index}].files.{role}"
-
-
-def find_results_key(transforms: Sequence[TransformSpec] | None) -> str | None:
-    """Return the `format_file_key` of the results that `save` has stored for the request's items, if there are any."""
-    if not transforms or transforms[0].type != FunctionsOptions.type_name:
-        return None
-    return format_file_key(0, RESULTS_ROLE) if RESULTS_ROLE in (transforms[0].files or ()) else None
 
 
 def list_transform_files(transforms: Sequence[TransformSpec] | None) -> dict[str, ModelSource]:

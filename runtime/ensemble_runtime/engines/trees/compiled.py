@@ -45,16 +45,6 @@ class NumbaTreeEngine(TreeEngine):
         return forest.add_up
 
 
-class AliasTreeEngine(NumbaTreeEngine):
-    """Keeps the name of a removed engine valid. A manifest that pins it gets the compiled kernel."""
-
-    def applies(self, target: ModelTarget) -> bool:
-        return target.member.is_engine_pinned(self.name) and super().applies(target)
-
-    def explain_unavailable(self, target: ModelTarget) -> str | None:
-        return None  # The engine with the current name reports it.
-
-
 class CompiledForest:
     """Runs each batch in the kernel that is faster for its size."""
 

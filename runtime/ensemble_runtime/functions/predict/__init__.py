@@ -9,5 +9,5 @@ calls to the `router`. A member computes a call only if all of these hold, and o
 - The worker's `Members` choose it. They also decide which calls run on both, to be compared.
 
 `devices` keeps a function with GPU code of its own on a GPU. `whole` has the member of a function without planned
-calls, and `released` loads the folders of release 0.8.0.
+calls.
 """

@@ -6,21 +6,19 @@ import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import IO, Any
+from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
-from ensemble_runtime.devices.placement import Placement, apply_placement
-from ensemble_runtime.functions.archive import MODULES_KEY, PLACEMENT_KEY, read_archive
+from ensemble_runtime.devices.placement import apply_placement
+from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive
 from ensemble_runtime.functions.layout import MODELS_KEY
 from ensemble_runtime.functions.member import concatenate
-from ensemble_runtime.functions.originals import OriginalModels
 from ensemble_runtime.functions.predict.batch_guard import BatchGuard
 from ensemble_runtime.functions.predict.devices import prepare_placement
 from ensemble_runtime.functions.predict.recognition import Recognizer
-from ensemble_runtime.functions.predict.released import ProxyUnpickler
 from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
 from ensemble_runtime.functions.predict.routes import list_routes
 from ensemble_runtime.functions.predict.state import ModelState
@@ -54,6 +52,7 @@ class PredictFunction(SavedRecordFunctions):
         super().__init__(options, context)
         assert self.layout.predict is not None
         self._is_batched = self.layout.predict.is_batched
+        self._digests = self.layout.predict.digests
         self.shares_calls = self._is_batched and not self.layout.predict.runs_alone
         routes = list_routes(self.layout, self._rows)
         self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
@@ -85,23 +84,8 @@ class PredictFunction(SavedRecordFunctions):
 
     def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
         assert self.layout.predict is not None
-        self._digests = self.layout.predict.digests
-        if self._digests:
-            return read_archive(root, 1, prepare_placement(self.layout.predict, self.context.device))[1]
-        return self._read_released_objects(root)
-
-    def _read_released_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
-        if ORIGINALS_ROLE not in self.context.files:
-            raise ValueError(f"the function needs its models; restore the file `{ORIGINALS_ROLE}`")
-        originals = OriginalModels(self.context.files[ORIGINALS_ROLE], {})
-        self._digests = originals.digests
-
-        def load(file: IO[bytes], placement: Placement) -> Mapping[str, Any]:
-            unpickler = ProxyUnpickler(file, placement, originals)
-            objects = unpickler.load()
-            return {**objects, MODELS_KEY: unpickler.models, MODULES_KEY: originals.add_modules(objects[MODULES_KEY])}
-
-        return read_archive(root, 1, Placement(widens_halves=originals.widens_halves), load)[1]
+        placement = prepare_placement(self.layout.predict, self.context.device)
+        return read_archive(root, 1, placement, self.context.files)[1]
 
     def find_replaced_members(self, ensemble: Transformable | None) -> frozenset[str]:
         """See `RecordTransform.find_replaced_members`."""

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from ensemble_runtime.config import ModelFormat, Precision
+from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, PROJECT_ROLE
+from ensemble_runtime.migrations.saved_folders import is_old_default
 from ensemblectl.saving.writing.folder import BACKGROUND, MEMBERS
 from ensemblectl.saving.writing.settings.edits import (
     Edit,
@@ -67,7 +68,7 @@ class History:
     """Three versions of a manifest."""
 
     base: Tree | None
-    """The output of the earlier `save`. Release 0.6.0 did not record it."""
+    """The output of the earlier `save`, if the folder has it."""
     old: Tree
     new: Tree
 
@@ -170,9 +171,8 @@ class History:
     def _is_old_default(self, edit: Edit) -> bool:
         if self.base is not None:
             return False
-        if edit.match("members.*.deviceKinds"):
-            return bool(get_value(self.old, (*edit.path[:3], "model", "format")) == ModelFormat.PYTHON)
-        return bool(edit.match(*_in_tensors("publicExamples"))) and edit.value is True
+        model_format = get_value(self.old, (*edit.path[:3], "model", "format"))
+        return is_old_default(edit.path[-1], edit.value, model_format)
 
 
 def is_required_removal(edit: Edit) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.migrations.names import load_with_joblib
 from ensemble_runtime.model_files import MLFLOW_CODE
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.optional_dependencies import import_library
@@ -38,10 +39,8 @@ def load_estimator(path: Path, *, allow_pickle: bool) -> Any:
         return skops_io.load(path, trusted=skops_io.get_untrusted_types(file=path))
     if not allow_pickle:
         raise ReferenceFailedError("the file is a pickle, which needs `allowPickle`")
-    import joblib
-
     with _importing_from(external_data_folder(path)), _importing_from(external_data_folder(path) / MLFLOW_CODE):
-        return joblib.load(path)
+        return load_with_joblib(path)
 
 
 @contextmanager
