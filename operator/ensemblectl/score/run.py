@@ -10,7 +10,7 @@ from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import pyarrow
 import pyarrow.parquet
@@ -19,12 +19,13 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DataError, EnsembleError
+from ensemble_runtime.migrations.scores import has_id_types
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.choices import ScoreFormat
 from ensemblectl.client.explanations import require_explanations
 from ensemblectl.client.server import describe_model
 from ensemblectl.client.unknown_categories import describe_unknown_categories
-from ensemblectl.data.ids import IdSchema, resolve_id_schema
+from ensemblectl.data.ids import resolve_id_schema
 from ensemblectl.data.inputs import FILE_IDS_MESSAGE
 from ensemblectl.data.items import has_path_column, list_items
 from ensemblectl.local.measured_plans import stable_hash
@@ -56,7 +57,8 @@ def score_dataset(
     manifest = read_offline_manifest(file, cascade=not needs_all_members, explains=options.explain is not None)
     identity = describe_run(manifest.ensemble.spec, options)
     ids = resolve_id_schema(list(dict.fromkeys(options.ids)), dataset.sources, options.data.text_format, note)
-    is_compatible = partial(_has_id_types, ids, options.format)
+    id_types = {name: ids.types[name] for name in ids.unified} if options.format is ScoreFormat.PARQUET else {}
+    is_compatible = partial(has_id_types, id_types)
     store = PartStore.open(out, dataset, identity, f".{options.format}", shard, is_compatible)
     resumed = store.committed
     if store.pending and resumed.units:
@@ -134,7 +136,7 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
     combination = spec.combination.model_copy(update={"model": _strip(stacking)})
     settings = asdict(options) | {"max_errors": None}
     if not options.include:
-        del settings["include"]  # so that the runs of earlier releases resume
+        del settings["include"]  # an unset option enters no hash, so that adding one invalidates no run
     if options.explain is None:
         del settings["explain"]
     identity = {
@@ -152,14 +154,6 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
 def _describe_transform(transform: TransformSpec) -> list[Any]:
     digests = {role: file.sha256 for role, file in (transform.files or {}).items()}
     return [transform.type, transform.options, digests]
-
-
-def _has_id_types(ids: IdSchema, format: ScoreFormat, part: IO[bytes]) -> bool:
-    """Return whether a part has the run's id types. Earlier releases gave each part the types of its input file."""
-    if format is not ScoreFormat.PARQUET or not ids.unified:
-        return True
-    schema = pyarrow.parquet.read_schema(part)
-    return all(schema.field(name).type == ids.types[name] for name in ids.unified)
 
 
 def _strip(source: ModelSource | None) -> ModelSource | None:

@@ -178,8 +178,8 @@ def check_transforms(
         logger.warning("the transforms are unverified: only a pod that runs a model fetches the samples file")
         return False
     samples = read_samples(verified_path(files[SAMPLES_KEY]), REPLICA_REQUESTS)
-    if not samples.requests:
-        logger.info("the transforms are unverified: the samples file has no requests")
+    if not samples.requests or samples.provenance.transforms is None:
+        logger.info("the transforms are unverified: the samples file has no requests with their rows")
         return False
     digests = {key: file.sha256 for key, file in files.items()}
     if samples.provenance.transforms != hash_transforms(config, digests):

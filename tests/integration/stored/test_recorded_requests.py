@@ -23,7 +23,7 @@ from support.main_job import Workspace
 
 STORED = Path(__file__).parents[2] / "unit" / "stored"
 RELEASE_7 = ("postprocess", "json", "unbatched", "tensors", "fallbacks", "single-rows", "no-functions", "eager")
-RELEASE_8 = ("planned", "loop", "original", "whole", "batched", "list-of-one")
+RELEASE_8 = ("planned", "loop", "original", "whole", "whole-files", "batched", "list-of-one")
 RELEASE_9 = (
     "project",
     "project-secrets",

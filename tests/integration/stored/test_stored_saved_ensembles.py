@@ -18,6 +18,9 @@ import pandas as pd
 import pytest
 import yaml
 
+from ensemble_operator.manifests.transforms import build_profile_request
+from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
+from ensemble_runtime.profiling.transforms import _read_stored_requests
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.verify.saved import read_saved_results, verify_saved
 from support.fixed_profiles import add_fixed_profiles
@@ -90,3 +93,14 @@ def test_stored_results_do_not_apply_to_other_weights(tmp_path: Path) -> None:
     manifest.write_text(manifest.read_text().replace("weight: 3.0", "weight: 2.0"))
 
     assert not read_saved_results(read_manifest(manifest).ensemble.spec).is_current
+
+
+def test_transforms_are_profiled_on_a_stored_record(tmp_path: Path) -> None:
+    """The user's functions may fail on a synthetic one."""
+    spec = read_manifest(open_folder("records", tmp_path).folder / "ensemble.yaml").ensemble.spec
+    request = TransformProfileRequest.model_validate_json(json.dumps(build_profile_request(spec)))
+
+    first, *_ = _read_stored_requests(request, tmp_path / "cache")
+
+    with np.load(SAVED / "records" / "results.npz") as stored:
+        np.testing.assert_array_equal(first.inputs["numbers"], stored["0/inputs/numbers"])

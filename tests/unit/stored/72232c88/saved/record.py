@@ -34,6 +34,8 @@ def list_requests(folder):
     records = json.loads((folder / "records.json").read_text())
     inputs = read_manifest(folder / "ensemble.yaml").ensemble.spec.request_signature.inputs
     yield f"/v1/models/{folder.name}:predict", "application/json", json.dumps({"instances": records})
+    if any(spec.media_types for spec in inputs):
+        return
     tensors = [build_tensor(spec, records) for spec in inputs]
     yield f"/v2/models/{folder.name}/infer", "application/json", json.dumps({"inputs": tensors})
     if all(spec.columns for spec in inputs):

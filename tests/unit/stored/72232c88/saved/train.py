@@ -6,6 +6,7 @@ in its pickles, so this one was run with a relative path:
     python -c "import runpy; runpy.run_path('train.py', run_name='__main__')"
 """
 
+import base64
 import json
 import threading
 from pathlib import Path
@@ -130,6 +131,28 @@ def save_whole():
     assert report.formats == {"predict": "Python"}, report
 
 
+def save_whole_with_files():
+    """The file of a record travels to the member within an object of ours, whose class the stored rows name."""
+    linear = fit_linear()
+    lock = threading.Lock()
+
+    def appraise(record):
+        sizes = np.loadtxt(record["plan"], ndmin=1)
+        with lock:
+            return {"price": float(linear.predict(np.array([[sizes.sum(), sizes.size]]))[0])}
+
+    Path("plans").mkdir()
+    data = [{"plan": Path("plans", f"{index}.txt")} for index in range(27)]
+    for record, house in zip(data, records, strict=True):
+        np.savetxt(record["plan"], [house["area"] / house["rooms"]] * house["rooms"], fmt="%.1f")
+    report = ensemblectl.save("whole-files", {"linear": linear}, predict=appraise, data=data[:SAMPLE_SIZE])
+    assert report.formats == {"predict": "Python"}, report
+    unseen = [
+        {"plan": {"b64": base64.b64encode(record["plan"].read_bytes()).decode()}} for record in data[SAMPLE_SIZE:]
+    ]
+    Path("whole-files", "records.json").write_text(json.dumps(unseen) + "\n")
+
+
 def save_batched():
     """The function gets a DataFrame of several records, and returns one result for each."""
     trees = lightgbm.LGBMRegressor(**TREES).fit(encode_walls(houses), prices)
@@ -156,5 +179,6 @@ save_planned()
 save_loop()
 save_original()
 save_whole()
+save_whole_with_files()
 save_batched()
 save_list_of_one()
