@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import shutil
@@ -14,11 +15,13 @@ import numpy as np
 import onnx
 import onnxruntime
 import pandas as pd
+import pyarrow.parquet
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.backends.onnx.quantization import quantize_graph
 from ensemble_runtime.config.calibration import Calibration
+from ensemble_runtime.migrations.scores import has_id_types
 
 RESULTS = sorted(Path(__file__).parent.glob("*/results"))
 CALIBRATIONS = [folder for folder in RESULTS if (folder / "int8.yaml").exists()]
@@ -87,3 +90,11 @@ def test_calibration_gives_the_same_int8_model(folder: Path) -> None:
 
     with np.load(folder / "int8.npz") as released:
         np.testing.assert_allclose(session.run(None, {"x": released["x"]})[0], released["y"], atol=1e-3)
+
+
+def test_part_with_the_id_type_of_its_own_file_is_not_reused() -> None:
+    part = io.BytesIO()
+    pyarrow.parquet.write_table(pyarrow.table({"id": [1, 2], "y": [0.5, 0.25]}), part)
+
+    assert has_id_types({"id": pyarrow.int64()}, part)
+    assert not has_id_types({"id": pyarrow.string()}, part)
