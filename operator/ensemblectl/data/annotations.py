@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.parsing import decode_text
+from ensemble_runtime.tables.decoding import decode_text
 from ensemble_runtime.vision.image_files import open_image
 from ensemblectl.client.files import to_object_array
 from ensemblectl.data.files import TextFormat, read_bytes, read_rows

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import io
 import posixpath
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
-from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -18,31 +16,17 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
 from ensemble_runtime.tables.column_values import spell_id
 from ensemble_runtime.tables.columns import match_columns
-from ensemble_runtime.tables.csv_tables import CsvReader
-from ensemble_runtime.tables.parsing import TextColumns, Warn, decode_lines, ignore_warning
+from ensemble_runtime.tables.parsing import TextColumns, Warn, ignore_warning
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.data.listing import DataFile
 from ensemblectl.data.path_columns import Folder, attach_folder
-from ensemblectl.data.readers.arrays import NpyRangeReader, NumpyReader
-from ensemblectl.data.readers.arrow_tables import ParquetReader
 from ensemblectl.data.readers.formats import (
-    BINARY_FORMATS,
-    SIGNATURE_BYTES,
     TextFormat,
-    decompress,
-    detect_binary_format,
-    detect_codec,
     get_format,
 )
-from ensemblectl.data.readers.json_tables import JsonDocumentReader, JsonLinesReader, is_json_lines
+from ensemblectl.data.readers.opening import open_reader
 from ensemblectl.data.readers.partitions import PartitionedReader, parse_partitions
-
-_SNIFF_LINES = 16
-_JSON_OBJECT = re.compile(r'\s*(\[\s*)?\{\s*"[^"]*"\s*:')
-"""The start of JSON records. A bracket alone may also begin a CSV header."""
-_MAX_DECOMPRESSED_BYTES = 2**32
-"""The limit on compressed content that is held in memory as a whole."""
 
 
 @dataclass(frozen=True)
@@ -89,56 +73,17 @@ class Source:
             StorageError: The file cannot be read.
         """
         with self.open_stream() as stream:
-            reader = self._open_reader(stream, text_format, warn, is_streamed=is_streamed)
+            reader = open_reader(
+                stream,
+                self.name,
+                text_format,
+                warn,
+                is_streamed=is_streamed,
+                row_groups=self.row_groups,
+                rows=self.rows,
+            )
             values = parse_partitions(self.partitions)
             yield PartitionedReader(reader, values) if values else reader
-
-    def _open_reader(self, stream: IO[bytes], text_format: TextFormat, warn: Warn, *, is_streamed: bool) -> TableReader:
-        kind = get_format(self.name)
-        head = stream.read(SIGNATURE_BYTES)
-        stream.seek(0)
-        codec = detect_codec(head)
-        if codec is not None:
-            decompressed = decompress(stream, codec, self.name)
-            head = decompressed.peek(SIGNATURE_BYTES)
-            stream = decompressed
-        kind = detect_binary_format(head) or kind
-
-        if kind not in BINARY_FORMATS:
-            lines = decode_lines(stream, self.name, text_format.encoding)
-            if codec is not None and not is_streamed:
-                lines = _limit_size(lines, self.name)
-            return self._open_text_reader(lines, kind, text_format.decimal, warn, is_streamed=is_streamed)
-        if codec is not None:  # these formats need to seek
-            stream = io.BytesIO(b"".join(_limit_size(iter(lambda: decompressed.read(2**20), b""), self.name)))
-        if kind == "parquet":
-            return ParquetReader(stream, self.name, self.row_groups)
-        if kind == "npy" and self.rows is not None:
-            return NpyRangeReader(stream, self.name, self.rows)
-        return NumpyReader(stream, self.name, kind)
-
-    def _open_text_reader(
-        self, lines: Iterator[str], kind: str | None, decimal: str | None, warn: Warn, *, is_streamed: bool
-    ) -> TableReader:
-        head = list(islice(lines, _SNIFF_LINES))
-        lines = chain(head, lines)
-        starts_like_json = "".join(head).lstrip().startswith(("{", "["))
-        if kind == "table" and _JSON_OBJECT.match("".join(head)):
-            kind = None
-        if kind == "table" or (kind is None and not starts_like_json):
-            return CsvReader(lines, self.name, decimal, warn, is_streamed=is_streamed)
-        if is_json_lines(head, kind):
-            return JsonLinesReader(lines, self.name, warn)
-        return JsonDocumentReader("".join(_limit_size(lines, self.name)), self.name)
-
-
-def _limit_size(pieces: Iterator[Any], source: str) -> Iterator[Any]:
-    size = 0
-    for piece in pieces:
-        size += len(piece)
-        if size > _MAX_DECOMPRESSED_BYTES:
-            raise DataError(f"{source}: its content exceeds 4 GiB, and is read as a whole; split the file")
-        yield piece
 
 
 def select_from(schema: TableSchema, reader: TableReader) -> Selection:

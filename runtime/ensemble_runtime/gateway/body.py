@@ -25,7 +25,6 @@ from ensemble_runtime.vision.image_formats import UNKNOWN_FORMAT_HINT
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
-_INLINE_CSV_BYTES = 1024
 """CSV is parsed in Python, cell by cell."""
 _V2 = BodyFormat.V2
 _CSV = BodyFormat.CSV
@@ -241,8 +240,8 @@ class BodyBuffer:
         return self._json_bytes is None and self._format is not _CSV and is_image(view_body(self._data))
 
     def is_large(self) -> bool:
-        """Return whether parsing the body would block the event loop."""
-        return len(self._data) > (_INLINE_CSV_BYTES if self._format is _CSV else INLINE_BYTES)
+        """Return whether parsing the body would block the event loop. The first CSV body imports its parser."""
+        return self._format is _CSV or len(self._data) > INLINE_BYTES
 
     def has_bulk_json(self) -> bool:
         """Return whether parsing may create so many objects that requests must take turns."""

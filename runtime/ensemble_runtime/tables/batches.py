@@ -37,6 +37,10 @@ class Selection:
     """The columns that hold the paths of an input's files. They are typed and exact text."""
     is_json: TextColumns = no_text_columns
     """Selects the columns whose values become JSON texts. The cells of a CSV file are such texts already."""
+    is_date: TextColumns = no_text_columns
+    """Selects the typed text columns of dates or timestamps, which a CSV file may spell as its locale does."""
+    may_be_text: TextColumns = no_text_columns
+    """Selects the columns whose type is unknown. In a CSV file, one is text if a cell is a code such as 01234."""
 
 
 @dataclass(frozen=True)

@@ -74,6 +74,16 @@ def list_json_columns(inputs: Sequence[TableInput]) -> list[str]:
     return names
 
 
+def list_date_columns(inputs: Sequence[TableInput]) -> list[str]:
+    """Return the columns of type Date or Timestamp."""
+    names = []
+    for tensor in inputs:
+        for name, column_type in zip(tensor.columns or (), tensor.column_types or (), strict=False):
+            if column_type in ("Date", "Timestamp"):
+                names.append(name)
+    return names
+
+
 def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -> TextColumns:
     """Select the columns that feed text inputs: all of them if every input is text, otherwise by name.
 

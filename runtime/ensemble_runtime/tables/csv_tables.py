@@ -1,22 +1,24 @@
-"""Reads selected columns of a CSV or TSV file as typed batches. The CLI and the web UI share this reader."""
+"""Reads selected columns of a CSV or TSV file as typed batches. All commands and the gateway share this reader."""
 
 from __future__ import annotations
 
 import io
-import math
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.arrow_arrays import Column, match_cells
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader, read_columns
-from ensemble_runtime.tables.csv_records import CsvRecords, Record
+from ensemble_runtime.tables.csv_dates import DateSpeller
+from ensemble_runtime.tables.csv_header import HEAD_LINES, find_header
+from ensemble_runtime.tables.csv_numbers import DecimalMarkDetector, PlainNumbers, cast_numbers
+from ensemble_runtime.tables.csv_rows import Rows, RowSplitter, join_rows
 from ensemble_runtime.tables.parsing import (
     NULL_WORDS,
-    DecimalMarkDetector,
     TextColumns,
     Warn,
     compose_accents,
@@ -29,11 +31,9 @@ from ensemble_runtime.tables.table_schema import TableSchema
 
 Array = NDArray[Any]
 
-_BATCH_CELLS = 2**16
 _SAMPLE_ROWS = 100
-_TOTAL = re.compile(r"(grand )?(sub)?totals?:?|sum:?", re.IGNORECASE)
-_TOTAL_TOLERANCE = 1e-3
-"""The relative difference that the rounding of displayed numbers can cause in a sum."""
+_CODE = r"^\s*(0\d+|\d{20,})\s*$"
+"""Digits that a number would not keep, such as the postal code 01234."""
 
 
 def read_table(
@@ -66,26 +66,38 @@ class CsvReader(TableReader):
     """Reads a table with a header line. Unless it `is_streamed`, the whole table is one batch."""
 
     def __init__(
-        self, lines: Iterator[str], source: str, decimal: str | None, warn: Warn, *, is_streamed: bool
+        self,
+        lines: Iterator[str],
+        source: str,
+        decimal: str | None,
+        warn: Warn,
+        *,
+        is_streamed: bool,
+        max_rows: int | None = None,
     ) -> None:
+        """Read the header and the first batch. `max_rows` is the limit of a request."""
+        self._max_rows = max_rows
         self.source = source
         self._decimal = decimal
         self._warn = warn
-        self._records = CsvRecords(lines, source, warn)
-        self._width = len(self._records.names)
-        self._indices = {name: i for i, name in enumerate(self._records.names) if name is not None}
+        head = list(islice(lines, HEAD_LINES))
+        self._header = find_header(head, source, warn)
+        self._indices = {name: i for i, name in enumerate(self._header.names) if name is not None}
         self.names = list(self._indices)
-        self._batch_rows = max(1, _BATCH_CELLS // self._width) if is_streamed else None
-        self._first_records = self._take_records()
-        self.is_empty = not self._first_records
+        self._batches = RowSplitter(self._header, source, warn).split(chain(head[self._header.last_line :], lines))
+        first = list(islice(self._batches, 1 if is_streamed else None))
+        self._first_rows = join_rows(first) if first else None
+        self.is_empty = not first
         self._marks = self._make_detector()
-        self._sums: dict[str, float] = {}
+        self._dates = DateSpeller(source)
 
     def sample(self, name: str) -> Array:
-        records = [record for record in islice(self._first_records, _SAMPLE_ROWS) if self._is_complete(record)]
-        texts = self._get_texts(records, name)
+        if self._first_rows is None:
+            return parse_column([])
+        column = self._get_column(self._first_rows, name)
+        texts = _list_texts(column[:_SAMPLE_ROWS])
         if not any(texts):
-            texts = self._get_texts(list(filter(self._is_complete, self._first_records)), name)
+            texts = _list_texts(column)
         values = parse_column(texts, ".")
         if values.dtype != object:
             return values
@@ -93,115 +105,83 @@ class CsvReader(TableReader):
         return parse_column([text if parse_number(text, ",") is None else "0" for text in texts], ".")
 
     def read(self, selection: Selection) -> Iterator[Batch]:
-        first_row = 0
-        records = self._first_records
-        while records:
-            following = self._take_records()
-            yield self._convert_records(records, first_row, selection, is_last=not following)
-            first_row += len(records)
-            records = following
-
-    def _take_records(self) -> list[Record]:
-        return list(islice(self._records.rows, self._batch_rows))
+        if self._first_rows is None:
+            return
+        count = 0
+        for rows in chain([self._first_rows], self._batches):
+            count += len(rows.numbers) + len(rows.errors)
+            if self._max_rows is not None and count > self._max_rows:
+                raise DataError(f"{self.source}: expected at most {self._max_rows} rows; send several requests")
+            yield self._convert_rows(rows, selection)
 
     def _make_detector(self) -> DecimalMarkDetector:
-        return DecimalMarkDetector(self.source, points_may_group=self._records.delimiter != ",")
+        return DecimalMarkDetector(self.source, points_may_group=self._header.delimiter != ",")
 
-    def _is_complete(self, record: Record) -> bool:
-        count = len(record.cells)
-        return count == self._width or (count > self._width and record.width <= self._width)
+    def _get_column(self, rows: Rows, name: str) -> Column:
+        return rows.cells.column(self._indices[name])
 
-    def _get_texts(self, records: Sequence[Record], name: str) -> list[str]:
-        index = self._indices[name]
-        texts = [record.cells[index].strip() for record in records]
-        return texts if "".join(texts).isascii() else list(map(compose_accents, texts))
+    def _list_exact_cells(self, rows: Rows, name: str) -> list[str]:
+        """Return the cells with their outer spaces, unless the header shows that spaces only pad the columns."""
+        cells: list[str] = self._get_column(rows, name).to_pylist()
+        return list(map(str.strip, cells)) if self._header.is_padded else cells
 
-    def _get_cells(self, records: Sequence[Record], name: str, selection: Selection) -> list[Any]:
-        """Return a column's cells. Those of a typed text column are what `pandas.read_csv` gave to the training."""
-        if not (selection.is_text(name) and selection.is_typed(name)):
-            return self._get_texts(records, name)
-        cells = (self._records.get_exact_cell(record, self._indices[name]) for record in records)
-        nulls = (NULL_WORDS | {""}).difference(selection.literal_values.get(name, ()))
-        return [None if cell in nulls else cell for cell in cells]
+    def _convert_rows(self, rows: Rows, selection: Selection) -> Batch:
+        numeric = {}
+        for name in selection.columns:
+            if not selection.is_text(name):
+                column = self._get_column(rows, name)
+                numbers = cast_numbers(column)
+                if not (selection.may_be_text(name) and _holds_text(column, numbers)):
+                    numeric[name] = numbers
+        decimal = self._decimal or self._detect_decimal_mark(rows, numeric, selection)
 
-    def _number_records(self, records: Sequence[Record], first_row: int) -> tuple[dict[int, Record], dict[int, str]]:
-        """Return the complete records, and the reason for each of the others, by row number."""
-        complete: dict[int, Record] = {}
-        errors: dict[int, str] = {}
-        for row, record in enumerate(records, first_row):
-            if self._is_complete(record):
-                complete[row] = record
+        columns = {}
+        for name in selection.columns:
+            if name not in numeric:
+                columns[name] = np.array(self._list_text_cells(rows, name, selection), object)
+            elif (numbers := numeric[name]) is not None and numbers.mark in (None, decimal):
+                columns[name] = numbers.values
             else:
-                errors[row] = f"line {record.line} has {len(record.cells)} cells, the header has {self._width}"
-        return complete, errors
+                columns[name] = parse_column(_list_texts(self._get_column(rows, name)), decimal)
+        ids = [self._list_exact_cells(rows, name) for name in selection.ids]
+        return Batch(rows.numbers, columns, ids, rows.errors, decimal)
 
-    def _convert_records(self, records: list[Record], first_row: int, selection: Selection, *, is_last: bool) -> Batch:
-        complete, errors = self._number_records(records, first_row)
-        texts = {name: self._get_cells(list(complete.values()), name, selection) for name in selection.columns}
-        numeric = {name: cells for name, cells in texts.items() if not selection.is_text(name)}
-        decimal = self._decimal or self._detect_decimal_mark(list(complete.values()), numeric, selection)
+    def _list_text_cells(self, rows: Rows, name: str, selection: Selection) -> list[Any]:
+        """Return a column's cells. Those of a typed text column are what `pandas.read_csv` gave to the training."""
+        if not selection.is_typed(name):
+            return _list_texts(self._get_column(rows, name))
+        nulls = (NULL_WORDS | {""}).difference(selection.literal_values.get(name, ()))
+        cells = [None if cell in nulls else cell for cell in self._list_exact_cells(rows, name)]
+        return self._dates.spell(name, cells, rows.lines) if selection.is_date(name) else cells
 
-        last_row = first_row + len(records) - 1
-        if is_last and last_row in complete and self._is_totals_row(records[-1], numeric, decimal):
-            errors[last_row] = f"line {records[-1].line} holds totals; remove it"
-            del complete[last_row]
-            for cells in texts.values():
-                cells.pop()
-
-        columns = {
-            name: parse_column(cells, decimal) if name in numeric else np.array(cells, object)
-            for name, cells in texts.items()
-        }
-        if not is_last:
-            for name in numeric:
-                self._sums[name] = self._sums.get(name, 0.0) + _sum_numbers(columns[name], decimal)
-        ids = [
-            [self._records.get_exact_cell(record, self._indices[name]) for record in complete.values()]
-            for name in selection.ids
-        ]
-        return Batch(np.array(list(complete), np.int64), columns, ids, errors, decimal)
-
-    def _detect_decimal_mark(
-        self, records: Sequence[Record], numeric: Mapping[str, list[str]], selection: Selection
-    ) -> str:
+    def _detect_decimal_mark(self, rows: Rows, numeric: Mapping[str, PlainNumbers | None], selection: Selection) -> str:
         """Decide from the selected columns. Other columns may resolve an ambiguity, but never cause an error."""
-        lines = [record.line for record in records]
-        for texts in numeric.values():
-            self._marks.add(texts, lines)
+        for name, numbers in numeric.items():
+            self._marks.add(self._get_column(rows, name), rows.lines, numbers)
         if self._marks.is_ambiguous:
             others = self._make_detector()
+            selected = {*selection.columns, *selection.ids}
             for name in self.names:
-                if name not in (*selection.columns, *selection.ids):
-                    others.add(self._get_texts(records, name), lines)
+                if name not in selected:
+                    column = self._get_column(rows, name)
+                    others.add(column, rows.lines, cast_numbers(column))
             cell = self._marks.adopt(others)
             if cell is not None:
                 self._warn(f"{self.source}: the decimal mark is taken from '{cell.text}' in line {cell.line}")
         return self._marks.decide()
 
-    def _is_totals_row(self, last: Record, numeric: Mapping[str, list[str]], decimal: str) -> bool:
-        """Return whether the last record sums up the table. The word alone may also be a category."""
-        filled = [cell.strip() for cell in last.cells if cell.strip()]
-        if not any(map(_TOTAL.fullmatch, filled)):
-            return False
-        is_sum: list[bool] = []
-        for name, texts in numeric.items():
-            value = parse_number(texts[-1], decimal)
-            total = self._sums.get(name, 0.0) + _sum_numbers(parse_column(texts[:-1], decimal), decimal)
-            if value and math.isfinite(value):
-                is_sum.append(math.isclose(value, total, rel_tol=_TOTAL_TOLERANCE))
-        if is_sum and 2 * sum(is_sum) >= len(is_sum):  # a row of totals may have means in some columns
-            return True
-        if _TOTAL.fullmatch(filled[0]):
-            self._warn(
-                f"{self.source}: line {last.line} begins with '{filled[0]}', but does not hold the sums of its "
-                "columns, so it is read as a row"
-            )
+
+def _list_texts(column: Column) -> list[str]:
+    texts = list(map(str.strip, column.to_pylist()))
+    return texts if "".join(texts).isascii() else list(map(compose_accents, texts))
+
+
+def _holds_text(column: Column, numbers: PlainNumbers | None) -> bool:
+    """Return whether a cell is a code, or is neither a number with some decimal mark nor a Boolean."""
+    if match_cells(column, _CODE).any():
+        return True
+    if numbers is not None:
         return False
-
-
-def _sum_numbers(column: Array, decimal: str) -> float:
-    """Sum a column, without its missing values and the cells that are not numbers."""
-    if column.dtype == object:
-        column = np.array([parse_number(text, decimal) for text in column], np.float64)
-    with np.errstate(all="ignore"):
-        return float(np.nansum(np.ma.filled(column, 0), dtype=np.float64))
+    texts = _list_texts(column.unique())
+    words = [text for text in texts if parse_number(text, ".") is None and parse_number(text, ",") is None]
+    return parse_column(words).dtype == object

@@ -15,6 +15,7 @@ from ensemble_runtime.tables.columns import (
     exact_columns_for,
     find_columns,
     format_names,
+    list_date_columns,
     list_json_columns,
     map_columns,
     select_columns,
@@ -125,9 +126,17 @@ class TableSchema:
             return name not in labels and (name in paths or self._is_exact(name))
 
         json_columns = self._match_declared(features, list_json_columns(self._inputs)).values()
-        literal_values = self._match_literal_values(features)
+        date_columns = self._match_declared(features, list_date_columns(self._inputs)).values()
         return Selection(
-            columns, ids, is_text, is_typed, literal_values, is_exact, paths, set(json_columns).__contains__
+            columns,
+            ids,
+            is_text,
+            is_typed,
+            self._match_literal_values(features),
+            is_exact,
+            paths,
+            is_json=set(json_columns).__contains__,
+            is_date=set(date_columns).__contains__,
         )
 
     def _match_literal_values(self, features: Sequence[str]) -> dict[str, Sequence[str]]:

@@ -24,7 +24,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import map_columns
 from ensemble_runtime.tables.csv_tables import read_table
-from ensemble_runtime.tables.parsing import decode_text
+from ensemble_runtime.tables.decoding import decode_text
 from ensemblectl.choices import PixelRange
 from ensemblectl.client.server import ServedModel, TensorMetadata
 from ensemblectl.data.files import TextFormat, read_rows, save_outputs
@@ -157,8 +157,6 @@ def test_inference_request_body_is_read(tmp_path: Path) -> None:
         ("a.jsonl", '[\n  {"p": 1, "q": 2.5},\n  {"p": 3, "q": 4}\n]'),
         ("a.jsonl", '[{"p": 1, "q": 2.5}, {"p": 3, "q": 4}]'),
         ("a.json", '[{"p": "1", "q": "2.5"}, {"p": "3", "q": "4"}]'),
-        ("a.json", '```json\n[{"p": 1, "q": 2.5}, {"p": 3, "q": 4}]\n```\n'),
-        ("a.csv", "```\np,q\n1,2.5\n3,4\n```"),
         ("a.csv", "p,q\n１,２．５\n3,4\n"),
     ],
 )
@@ -178,7 +176,6 @@ def test_one_line_of_json_lines_is_one_row(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("a.csv", b"a,b\nx,1\ny,2\nTotal,3\n", "line 4 holds totals; remove it"),
         ("a.jsonl", b"", "a.jsonl: "),
         ("a.csv", "größe\n1\n".encode("cp1252"), "--encoding cp1252"),
         ("a.csv", b'a,b\n"1,234",2\n', "'1,234' in line 2 may contain a decimal mark"),

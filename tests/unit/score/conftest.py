@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.tables import csv_tables
+from ensemble_runtime.tables import csv_rows
 from ensemblectl.cli.commands.score import score_locally
 from ensemblectl.cli.output import OutputFormat
 from ensemblectl.client.inference import InferenceResult, validate_inputs
@@ -55,7 +55,8 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
     monkeypatch.setattr(scoring_run, "describe_model", lambda *_: ServedModel("", "echo", (), 1, None))
     monkeypatch.setattr(scoring_run, "describe_run", lambda *_: {})
     monkeypatch.setattr(pipeline, "predict", echo)
-    monkeypatch.setattr(csv_tables, "_BATCH_CELLS", 60)
+    monkeypatch.setattr(csv_rows, "_BATCH_CELLS", 60)
+    monkeypatch.setattr(csv_rows, "_MIN_BATCH_ROWS", 1)
     monkeypatch.setattr(json_tables, "_BATCH_CHARACTERS", 500)
     monkeypatch.setattr(arrow_tables, "_BATCH_ROWS", 10)
     monkeypatch.chdir(tmp_path)

@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables import csv_tables
+from ensemble_runtime.tables import csv_rows
 from ensemble_runtime.tables.batches import Selection, TableReader
 from ensemble_runtime.tables.parsing import ignore_warning
 from ensemble_runtime.util.filesystems import StorageError
@@ -27,7 +27,8 @@ from ensemblectl.score.dataset import Dataset, RowError, list_dataset, read_unit
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(csv_tables, "_BATCH_CELLS", 64)
+    monkeypatch.setattr(csv_rows, "_BATCH_CELLS", 64)
+    monkeypatch.setattr(csv_rows, "_MIN_BATCH_ROWS", 1)
     for module, name in ((arrays, "_BATCH_BYTES"), (arrow_tables, "_BATCH_BYTES"), (json_tables, "_BATCH_CHARACTERS")):
         monkeypatch.setattr(module, name, 1000)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import IO, Any
 
 import numpy as np
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader
+from ensemble_runtime.tables.file_records import RecordBatch
 from ensemblectl.data.readers.formats import import_pyarrow, is_storage_failure
 from ensemblectl.data.readers.values import add_axis, convert_json_values, convert_values
 
@@ -66,17 +68,31 @@ class ParquetReader(ArrowReader):
 
     def read(self, selection: Selection) -> Iterator[Batch]:
         self._check_names(selection)
+        for first_row, table in self._read_tables(list(dict.fromkeys([*selection.columns, *selection.ids]))):
+            yield _convert_table(table, first_row, selection)
+
+    def read_records(self) -> Iterator[RecordBatch]:
+        """Yield all rows with the types that the file states.
+
+        Raises:
+            DataError: The file is damaged.
+        """
+        self._check_names(Selection(self.names))
+        for first_row, table in self._read_tables(self.names):
+            yield RecordBatch(range(first_row, first_row + len(table)), table.to_pylist, partial(_build_frame, table))
+
+    def _read_tables(self, names: Sequence[str]) -> Iterator[tuple[int, Any]]:
+        """Yield batches of some columns, each with the number of its first row."""
         rows = sum(self.group_rows[i] for i in self._row_groups)
         if not rows:
             return
         size = sum(self._file.metadata.row_group(i).total_byte_size for i in self._row_groups)
         batch_rows = max(1, min(_BATCH_ROWS, _BATCH_BYTES * rows // max(1, size)))
-        names = list(dict.fromkeys([*selection.columns, *selection.ids]))
         first_row = sum(self.group_rows[: self._row_groups[0]])
         end = first_row + rows
         try:
             for table in self._file.iter_batches(batch_rows, self._row_groups, names, use_threads=False):
-                yield _convert_table(table, first_row, selection)
+                yield first_row, table
                 first_row += len(table)
         except (import_pyarrow()[0].ArrowException, OSError, UnicodeError) as error:
             if is_storage_failure(error):
@@ -84,6 +100,13 @@ class ParquetReader(ArrowReader):
             raise DataError(f"{self.source}: not valid Parquet after row {first_row}: {_summarize(error)}") from error
         if first_row != end:
             raise DataError(f"{self.source}: not valid Parquet: its rows end at {first_row}, expected {end}")
+
+
+def _build_frame(table: Any) -> Any:
+    frame = table.to_pandas()
+    # pandas restores a named index, which is a column like the others.
+    is_stored_index = set(frame.index.names) <= set(table.schema.names)
+    return frame.reset_index(drop=not is_stored_index)
 
 
 def _summarize(error: Exception) -> str:

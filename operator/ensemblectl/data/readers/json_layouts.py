@@ -14,6 +14,7 @@ from ensemblectl.data.readers.values import convert_values, fill_gaps
 
 _WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
 """Keys under which TensorFlow Serving and MLflow requests hold their rows."""
+_WRAPPER_OPTIONS = ("id", "parameters", "params", "signature_name")
 
 
 def extract_columns(document: Any, source: str) -> Mapping[str, Any]:
@@ -35,14 +36,61 @@ def _extract_any_layout(value: Any, source: str) -> Mapping[str, Any]:
         return {"": value}
     if not isinstance(value, dict) or not value:
         raise DataError(f"{source}: expected a list of rows, or a mapping from inputs or columns to lists")
-    for name in _WRAPPER_KEYS:
-        if value.keys() <= {name, "signature_name", "params"} and name in value:
-            return _extract_any_layout(value[name], source)
+    if (key := _find_wrapper_key(value)) is not None:
+        return _extract_any_layout(value[key], source)
     if _is_records(value.get("inputs")):
         return {str(tensor.get("name")): _convert_request_tensor(tensor, source) for tensor in value["inputs"]}
-    if isinstance(value.get("data"), list) and (isinstance(value.get("columns"), list) or "schema" in value):
+    if _is_split_orient(value):
         return _extract_split_orient(value["data"], value.get("columns"), source)
     return _flatten_nested(value, source) if _is_records(list(value.values())) else value
+
+
+def extract_records(document: Any, source: str, *, may_be_one_record: bool) -> tuple[list[Any], bool]:
+    """Return the records of a document, and whether it stores them as a table. Any other value is one record.
+
+    Raises:
+        DataError: A table is malformed.
+    """
+    if isinstance(document, dict) and (key := _find_wrapper_key(document)) is not None:
+        document = document[key]
+    if isinstance(document, list):
+        return document, False
+    if not isinstance(document, dict) or not document:
+        return [document], False
+    has_column_lists = not may_be_one_record and _has_column_lists(document)
+    if not (has_column_lists or _is_split_orient(document) or _is_indexed(document)):
+        return [document], False
+    columns = dict(extract_columns(document, source))
+    if isinstance(document.get("schema"), dict) and document["schema"].get("primaryKey") == ["index"]:
+        columns.pop("index", None)  # the orient `table` stores the row numbers
+    lists = [column.tolist() if isinstance(column, np.ndarray) else column for column in columns.values()]
+    if len(set(map(len, lists))) > 1:
+        raise DataError(f"{source}: its inputs differ in their numbers of rows; give them one number")
+    return [dict(zip(columns, row, strict=True)) for row in zip(*lists, strict=True)], True
+
+
+def _find_wrapper_key(value: Mapping[str, Any]) -> str | None:
+    for key in _WRAPPER_KEYS:
+        if isinstance(value.get(key), list | dict) and value.keys() <= {key, *_WRAPPER_OPTIONS}:
+            return key
+    return None
+
+
+def _is_split_orient(value: Mapping[str, Any]) -> bool:
+    return isinstance(value.get("data"), list) and (isinstance(value.get("columns"), list) or "schema" in value)
+
+
+def _has_column_lists(value: Mapping[str, Any]) -> bool:
+    are_lists = all(isinstance(column, list) for column in value.values())
+    return are_lists and len(set(map(len, value.values()))) == 1
+
+
+def _is_indexed(value: Mapping[str, Any]) -> bool:
+    """Return whether the keys on one level are row numbers, as in the pandas orients `columns` and `index`."""
+    if not _is_records(list(value.values())):
+        return False
+    inner_keys = {key for inner in value.values() for key in inner}
+    return any(keys and all(map(str.isdecimal, keys)) for keys in (value.keys(), inner_keys))
 
 
 def _extract_split_orient(rows: list[Any], names: list[Any] | None, source: str) -> Mapping[str, Any]:

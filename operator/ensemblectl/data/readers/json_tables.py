@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader
 from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.file_records import RecordBatch
 from ensemble_runtime.tables.parsing import Warn, compose_accents
 from ensemblectl.data.readers.arrays import MappingReader
 from ensemblectl.data.readers.json_layouts import extract_columns
@@ -20,6 +21,8 @@ from ensemblectl.data.readers.values import convert_json_values, convert_values
 
 _BATCH_CHARACTERS = 2**20
 _SAMPLE_ROWS = 100
+_Line = tuple[int, int, str]
+"""The number of a row from 0, that of its line from 1, and its text."""
 
 
 def is_json_lines(head: Sequence[str], kind: str | None) -> bool:
@@ -71,13 +74,57 @@ class JsonDocumentReader(MappingReader):
 
 
 def _parse_document(text: str, source: str) -> Any:
+    return extract_columns(parse_json(text, source), source)
+
+
+def parse_json(text: str, source: str) -> Any:
+    """Parse a whole document.
+
+    Raises:
+        DataError: It is not JSON.
+    """
     try:
-        document = json.loads(text)
+        return json.loads(text)
     except ValueError as error:
         raise DataError(f"{source}: not JSON: {error}") from error
     except RecursionError as error:
         raise DataError(f"{source}: the JSON is nested too deeply") from error
-    return extract_columns(document, source)
+
+
+def read_line_records(lines: Iterator[str]) -> Iterator[RecordBatch]:
+    """Yield the value of each line of JSON Lines, unchanged."""
+    numbered = _number_lines(lines)
+    while block := _take_block(numbered):
+        records = {}
+        errors = {}
+        for row, number, line in block:
+            try:
+                records[row] = json.loads(line)
+            except (ValueError, RecursionError) as error:
+                errors[row] = _describe_malformed_line(number, error)
+        yield RecordBatch(list(records), list(records.values()).copy, errors=errors)
+
+
+def _number_lines(lines: Iterator[str]) -> Iterator[_Line]:
+    filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip())
+    return ((row, number, line) for row, (number, line) in enumerate(filled))
+
+
+def _take_block(lines: Iterator[_Line]) -> list[_Line]:
+    block = []
+    size = 0
+    for row, number, line in lines:
+        block.append((row, number, line))
+        size += len(line)
+        if size >= _BATCH_CHARACTERS:
+            break
+    return block
+
+
+def _describe_malformed_line(number: int, error: Exception) -> str:
+    if isinstance(error, json.JSONDecodeError):
+        return f"line {number}: malformed JSON: {error.msg} (character {error.pos + 1})"
+    return f"line {number}: malformed JSON: {error}"
 
 
 class _Block(NamedTuple):
@@ -95,7 +142,7 @@ class JsonLinesReader(TableReader):
     def __init__(self, lines: Iterator[str], source: str, warn: Warn) -> None:
         self.source = source
         self._warn = warn
-        self._lines = enumerate((number, line) for number, line in enumerate(lines, 1) if line.strip())
+        self._lines = _number_lines(lines)
         self._row_type: type | None = None
         self._samples: dict[str, list[Any]] = {}
         self.names = []
@@ -159,22 +206,17 @@ class JsonLinesReader(TableReader):
 
     def _parse_block(self) -> _Block | None:
         block = _Block({}, {}, {})
-        size = 0
-        for row, (number, line) in self._lines:
+        lines = _take_block(self._lines)
+        for row, number, line in lines:
             try:
                 composed = line if line.isascii() else compose_accents(line)
                 block.records[row] = self._parse_line(composed)
                 if composed != line:
                     exact = self._parse_line(line)
                     block.exact_records[row] = {compose_accents(key): value for key, value in exact.items()}
-            except json.JSONDecodeError as error:
-                block.errors[row] = f"line {number}: malformed JSON: {error.msg} (character {error.pos + 1})"
             except (ValueError, RecursionError) as error:
-                block.errors[row] = f"line {number}: malformed JSON: {error}"
-            size += len(line)
-            if size >= _BATCH_CHARACTERS:
-                break
-        return block if size else None
+                block.errors[row] = _describe_malformed_line(number, error)
+        return block if lines else None
 
     def _parse_line(self, line: str) -> dict[str, Any]:
         value = json.loads(line)

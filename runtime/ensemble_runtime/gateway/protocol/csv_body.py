@@ -16,7 +16,8 @@ from ensemble_runtime.gateway.protocol.v1 import describe_field
 from ensemble_runtime.tables.batches import Selection
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.csv_tables import CsvReader
-from ensemble_runtime.tables.parsing import Warn, decode_lines
+from ensemble_runtime.tables.decoding import decode_lines
+from ensemble_runtime.tables.parsing import Warn
 from ensemble_runtime.tables.table_schema import TableSchema
 
 _SOURCE = "the CSV body"
@@ -44,7 +45,8 @@ class CsvBodyReader:
             limits = f"{MAX_SPLIT_BYTES >> 20} MiB and {MAX_SPLIT_VALUES} values"
             raise bad_request(f"{_SOURCE}: expected at most {limits}; send several requests")
         try:
-            reader = CsvReader(decode_lines(BytesIO(body), _SOURCE), _SOURCE, None, warn, is_streamed=True)
+            lines = decode_lines(BytesIO(body), _SOURCE)
+            reader = CsvReader(lines, _SOURCE, None, warn, is_streamed=True, max_rows=self._max_rows)
             columns = self._read_columns(reader, self._select_columns(reader, warn))
         except DataError as error:
             raise bad_request(error.message[:1000]) from None
@@ -68,13 +70,9 @@ class CsvBodyReader:
         if reader.is_empty:
             raise DataError(f"{_SOURCE}: the table has no rows")
         columns: dict[str, list[Any]] = {}
-        rows = 0
         for batch in reader.read(selection):
             if batch.errors:
                 raise DataError(f"{_SOURCE}: {next(iter(batch.errors.values()))}")
-            rows += len(batch.rows)
-            if rows > self._max_rows:
-                raise DataError(f"{_SOURCE}: expected at most {self._max_rows} rows; send several requests")
             values = dict(zip(selection.ids, batch.ids, strict=True))
             values |= {name: column.tolist() for name, column in batch.columns.items()}
             for name, column in values.items():

@@ -316,7 +316,7 @@ class RequestParser:
         return key, request
 
     def parse_csv(self, body: bytes) -> InferRequest:
-        """Parse a table that was sent to MLflow's route. Call this in a thread, unless it is tiny.
+        """Parse a table that was sent to MLflow's route. Call this in a thread.
 
         Raises:
             RequestError: 400 with the line or the column, and the remedy.

@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
 from ensemble_runtime.tables.csv_tables import read_table
-from ensemble_runtime.tables.parsing import decode_lines
+from ensemble_runtime.tables.decoding import decode_lines
 from ensemble_runtime.tables.table_schema import TableSchema
 
 

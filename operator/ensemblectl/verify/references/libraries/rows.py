@@ -1,25 +1,34 @@
-"""Reads the user's rows with pandas and NumPy, as a notebook would."""
+"""Gives the user's rows to the libraries as a notebook would have them, in pandas and NumPy.
+
+The shared reader only splits and decodes a text file. The manifest's columns and types, which are under test, play no
+part, except that its dates are respelled.
+"""
 
 from __future__ import annotations
 
-import codecs
+import csv
+import io
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.tables.batches import Selection, read_columns
+from ensemble_runtime.tables.columns import find_columns, list_date_columns
+from ensemble_runtime.tables.csv_tables import CsvReader
+from ensemble_runtime.tables.parsing import NULL_WORDS, ignore_warning, parse_column
 from ensemble_runtime.util.npz import load_numpy_file
+from ensemblectl.data.readers.json_layouts import extract_records
+from ensemblectl.data.readers.json_tables import parse_json, read_line_records
+from ensemblectl.data.readers.opening import open_content
+from ensemblectl.data.readers.values import fill_gaps
 from ensemblectl.verify.commands import DataFile
 from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError, Subject
 
-_COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd")
-_SUFFIXES_BY_MAGIC = {b"PAR1": ".parquet", b"\x93NUM": ".npy", b"PK\x03\x04": ".npz"}
-_DELIMITERS = ",;\t|"
 _REMEDY = "pass a plain CSV or Parquet file"
 
 
@@ -106,25 +115,26 @@ def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
 def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     if file.path.is_dir():
         raise NoReferenceError("folders cannot be read independently of the server")
-    suffixes = [suffix.lower() for suffix in file.path.suffixes]
-    while suffixes and suffixes[-1] in _COMPRESSION_SUFFIXES:
-        suffixes.pop()
-    suffix = _SUFFIXES_BY_MAGIC.get(_read_magic(file.path), suffixes[-1] if suffixes else "")
-    if suffix in (".npy", ".npz"):
-        return _read_numpy(file, inputs)
-    import pandas
+    with file.path.open("rb") as stream:
+        content = open_content(stream, file.path.name, file.encoding, is_streamed=False)
+        if content.kind in ("npy", "npz"):
+            return _read_numpy(file, content.stream, inputs)
+        import pandas
 
-    if suffix in (".parquet", ".pq"):
-        return UserRows(file, pandas.read_parquet(file.path).reset_index(drop=True))
-    if suffix in (".json", ".jsonl", ".ndjson"):
-        options = {"dtype": False, "convert_dates": False, "precise_float": True, "lines": suffix != ".json"}
-        frame = pandas.read_json(file.path, encoding=_choose_encoding(file), **options)
-        return UserRows(file, frame.reset_index(drop=True).rename(columns=str))
-    return _read_csv(file)
+        if content.kind == "parquet":
+            return UserRows(file, pandas.read_parquet(content.stream).reset_index(drop=True))
+        if content.kind == "table":
+            return _read_csv(file, content.lines, inputs)
+        if content.kind == "lines":
+            records = [record for batch in read_line_records(content.lines) for record in batch.list_records()]
+        else:
+            document = parse_json("".join(content.lines), file.path.name)
+            records, _ = extract_records(document, file.path.name, may_be_one_record=False)
+    return UserRows(file, pandas.DataFrame(records).rename(columns=str))
 
 
-def _read_numpy(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
-    loaded = load_numpy_file(file.path)
+def _read_numpy(file: DataFile, stream: IO[bytes], inputs: Sequence[TensorSpec]) -> UserRows:
+    loaded = load_numpy_file(stream)
     arrays = {inputs[0].name: loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
     return make_array_rows(file, arrays, inputs)
 
@@ -142,35 +152,49 @@ def make_array_rows(file: DataFile, arrays: dict[str, Array], inputs: Sequence[T
     return UserRows(file, pandas.DataFrame(columns) if columns else None, arrays=arrays)
 
 
-def _read_csv(file: DataFile) -> UserRows:
+def _read_csv(file: DataFile, lines: Iterator[str], inputs: Sequence[TensorSpec]) -> UserRows:
+    """Have pandas choose the types and the missing values, from the table as a plain CSV file would hold it."""
     import pandas
 
-    options: dict[str, Any] = {"encoding": _choose_encoding(file), "index_col": False}
+    reader = CsvReader(lines, file.path.name, file.decimal, ignore_warning, is_streamed=False)
+    names = list(reader.names)
+    is_any = set(names).__contains__
+    as_texts = Selection(
+        names,
+        is_text=is_any,
+        is_typed=is_any,
+        literal_values=dict.fromkeys(names, tuple(NULL_WORDS)),
+        is_date=set(find_columns(list_date_columns(inputs), names).values()).__contains__,
+    )
+    raw_cells = pandas.DataFrame(read_columns(reader, as_texts)).astype(object)
+    raw_cells = raw_cells.where(raw_cells.notna(), np.nan)
+    cells = raw_cells.mask(raw_cells.isin(NULL_WORDS))
+    plain = io.StringIO(cells.to_csv(index=False, quoting=csv.QUOTE_ALL), newline="")
+    frame = pandas.read_csv(plain, float_precision="round_trip", low_memory=False).set_axis(names, axis=1)
 
-    def count_columns(delimiter: str) -> int:
-        return len(pandas.read_csv(file.path, sep=delimiter, nrows=0, **options).columns)
-
-    options["sep"] = max(_DELIMITERS, key=count_columns)
-    decimal_marks = file.decimal or ("." if options["sep"] == "," else ".,")
-    frames = [
-        pandas.read_csv(file.path, decimal=mark, float_precision="round_trip", low_memory=False, **options)
-        for mark in decimal_marks
-    ]
-    frame = max(frames, key=lambda candidate: candidate.select_dtypes("number").shape[1])
-    cells = pandas.read_csv(file.path, dtype=str, **options)
-    raw_cells = pandas.read_csv(file.path, dtype=str, keep_default_na=False, na_values=[""], **options)
+    for name, numbers in _parse_localized_numbers(frame, cells, file.decimal).items():
+        frame[name] = numbers
     return UserRows(file, frame, cells, raw_cells=raw_cells)
 
 
-def _choose_encoding(file: DataFile) -> str:
-    if _read_magic(file.path).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    return file.encoding or "utf-8-sig"
+def _parse_localized_numbers(frame: Any, cells: Any, decimal: str | None) -> dict[str, Array]:
+    """Return the columns with decimal commas or thousands separators, which pandas reads only if it is told."""
 
+    def parse(names: Iterable[str], mark: str) -> dict[str, Array]:
+        columns = {name: parse_column(cells[name].fillna("").str.strip().tolist(), mark) for name in names}
+        return {name: fill_gaps(values) for name, values in columns.items() if values.dtype.kind in "iuf"}
 
-def _read_magic(path: Path) -> bytes:
-    with path.open("rb") as opened:
-        return opened.read(4)
+    texts = frame.select_dtypes(exclude=["number", "bool"]).columns
+    with_points = parse(texts, ".")
+    with_commas = parse(texts, ",")
+    if decimal == "." or (decimal is None and with_commas.keys() <= with_points.keys()):
+        return with_points
+    with_commas = parse(frame.columns, ",")
+    needs_points = frame.select_dtypes("float").columns.difference(list(with_commas)).size > 0
+    # A column that no model reads may have the other mark.
+    if decimal is None and needs_points:
+        return {name: values for name, values in with_commas.items() if name in texts} | with_points
+    return with_points | with_commas
 
 
 def _simplify_name(name: str) -> str:

@@ -1,0 +1,58 @@
+"""Imports PyArrow when the first table is read, and exchanges its arrays with NumPy.
+
+`pyarrow.array` and `Array.to_numpy` import pandas wherever it is installed, which would cost a gateway 40 MiB. These
+functions share the buffers instead.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.installation import suggest_extras
+
+Column = Any
+"""A `pyarrow.ChunkedArray` without nulls."""
+
+
+def import_arrow() -> Any:
+    """Return the module `pyarrow`, with `csv` and `compute`.
+
+    Raises:
+        DataError: It is not installed.
+    """
+    try:
+        import pyarrow
+        import pyarrow.compute
+        import pyarrow.csv
+    except ImportError as error:
+        raise DataError(f"reading CSV requires pyarrow; {suggest_extras('data')}") from error
+    return pyarrow
+
+
+def cast_to_numpy(column: Column, dtype: str) -> NDArray[Any]:
+    """Convert a column to a numeric type such as `float64`.
+
+    Raises:
+        ValueError: A value does not fit the type.
+    """
+    pieces: list[NDArray[Any]] = [np.empty(0, dtype)]
+    for chunk in column.cast(dtype).chunks:
+        if len(chunk):
+            pieces.append(np.frombuffer(chunk.buffers()[1], dtype, chunk.offset + len(chunk))[chunk.offset :])
+    return np.concatenate(pieces)
+
+
+def match_cells(column: Column, pattern: str) -> NDArray[np.bool_]:
+    """Return whether each cell contains a match of a regular expression, in the syntax of RE2."""
+    return cast_to_numpy(import_arrow().compute.match_substring_regex(column, pattern), "int8").view(np.bool_)
+
+
+def take_positions(values: Any, positions: NDArray[np.int64]) -> Any:
+    """Return some rows of a table or a column."""
+    arrow = import_arrow()
+    buffer = arrow.py_buffer(np.ascontiguousarray(positions, np.int64))
+    return values.take(arrow.Array.from_buffers(arrow.int64(), len(positions), [None, buffer]))
