@@ -222,6 +222,9 @@ bench-real: $(DEV_READY) ## Published image and text models and tree folds, comp
 bench-score: $(DEV_READY) ## Throughput and peak memory of batch inference, compared with a PyTorch DataLoader loop
 	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
 
+bench-tables: $(DEV_READY) ## CPU time of reading a CSV file, compared with pandas
+	$(BIN)/python -m benchmarks.workloads.tables $(ARGS)
+
 bench-photos: $(DEV_READY) ## Throughput for 1080p JPEGs, and latency of small photos while a large one is tiled (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.photos $(ARGS)
 

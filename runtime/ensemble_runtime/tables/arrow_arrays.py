@@ -46,6 +46,27 @@ def cast_to_numpy(column: Column, dtype: str) -> NDArray[Any]:
     return np.concatenate(pieces)
 
 
+def join_cells(column: Column) -> bytes:
+    """Return the concatenated strings of a column, which are much faster to search than its cells."""
+    pieces = []
+    for chunk in filter(len, column.chunks):
+        _, offset_buffer, characters = chunk.buffers()
+        offsets = np.frombuffer(offset_buffer, np.int32, chunk.offset + len(chunk) + 1)
+        pieces.append(memoryview(characters)[offsets[chunk.offset] : offsets[-1]])
+    return b"".join(pieces)
+
+
+def replace_character(column: Column, old: bytes, new: bytes) -> Column:
+    """Replace one ASCII character by another. The cells keep their offsets, unlike in `replace_substring`."""
+    arrow = import_arrow()
+    chunks = []
+    for chunk in column.chunks:
+        _, offsets, characters = chunk.buffers()
+        buffers = [None, offsets, arrow.py_buffer(characters.to_pybytes().replace(old, new))]
+        chunks.append(arrow.Array.from_buffers(chunk.type, len(chunk), buffers, offset=chunk.offset))
+    return arrow.chunked_array(chunks, column.type)
+
+
 def match_cells(column: Column, pattern: str) -> NDArray[np.bool_]:
     """Return whether each cell contains a match of a regular expression, in the syntax of RE2."""
     return cast_to_numpy(import_arrow().compute.match_substring_regex(column, pattern), "int8").view(np.bool_)

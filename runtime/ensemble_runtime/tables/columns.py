@@ -74,12 +74,12 @@ def list_json_columns(inputs: Sequence[TableInput]) -> list[str]:
     return names
 
 
-def list_date_columns(inputs: Sequence[TableInput]) -> list[str]:
-    """Return the columns of type Date or Timestamp."""
+def list_columns_of_types(inputs: Sequence[TableInput], *types: str) -> list[str]:
+    """Return the columns that are declared with one of these `ColumnType`s."""
     names = []
     for tensor in inputs:
         for name, column_type in zip(tensor.columns or (), tensor.column_types or (), strict=False):
-            if column_type in ("Date", "Timestamp"):
+            if column_type in types:
                 names.append(name)
     return names
 

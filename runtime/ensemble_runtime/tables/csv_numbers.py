@@ -9,7 +9,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.arrow_arrays import Column, cast_to_numpy, import_arrow, match_cells, take_positions
+from ensemble_runtime.tables.arrow_arrays import (
+    Column,
+    cast_to_numpy,
+    import_arrow,
+    join_cells,
+    match_cells,
+    take_positions,
+)
 from ensemble_runtime.tables.parsing import MISSING_VALUES, parse_number
 
 _DECIMAL_OPTION = "the decimal mark as --decimal , or --decimal ."
@@ -25,46 +32,38 @@ class PlainNumbers(NamedTuple):
     values: NDArray[Any]
     """As `parse_column` returns them."""
     mark: str | None
-    """The decimal mark with which they were read, or None for integers."""
+    """The decimal mark with which they were read, or None if no cell has one."""
 
 
 def cast_numbers(column: Column) -> PlainNumbers | None:
     """Convert a column with PyArrow. Return None if it needs `parse_column`, which knows more spellings."""
-    values = _cast_floats(column)
-    if values is not None:
-        return _narrow_to_integers(column, values, np.ones(len(values), np.bool_), ".")
-
     compute = import_arrow().compute
-    column = compute.utf8_trim_whitespace(column)
-    is_present = ~match_cells(column, _MISSING)
-    column = take_positions(column, np.flatnonzero(is_present))
-    has_points = compute.any(compute.match_substring(column, ".")).as_py()
-    if not has_points:
-        column = compute.replace_substring(column, ",", ".")
-    values = _cast_floats(column)
-    return None if values is None else _narrow_to_integers(column, values, is_present, "." if has_points else ",")
+    numbers = _cast_present_cells(column, cast_to_numpy(compute.binary_length(column), "int32") > 0)
+    if numbers is None:
+        column = compute.utf8_trim_whitespace(column)
+        numbers = _cast_present_cells(column, ~match_cells(column, _MISSING))
+    return numbers
 
 
-def _cast_floats(column: Column) -> NDArray[np.float64] | None:
+def _cast_present_cells(column: Column, is_present: NDArray[np.bool_]) -> PlainNumbers | None:
+    if not is_present.any():
+        return PlainNumbers(np.full(len(column), np.nan), None)
+    if not is_present.all():
+        column = take_positions(column, np.flatnonzero(is_present))
+    characters = join_cells(column)
+    marks = [mark for mark in ".," if mark.encode() in characters]
+    is_hexadecimal = b"x" in characters or b"X" in characters  # PyArrow takes 0x1F for an integer
+    if len(marks) > 1 or is_hexadecimal:
+        return None
+    if marks == [","]:
+        column = import_arrow().compute.replace_substring(column, ",", ".")
+    dtype = "float64" if marks else "int64"
     try:
-        column[:_PROBED_CELLS].cast("float64")  # a cast does not stop at its first failure, and failures are slow
-        return cast_to_numpy(column, "float64")
+        column[:_PROBED_CELLS].cast(dtype)  # a cast does not stop at its first failure, and failures are slow
+        values = cast_to_numpy(column, dtype)
     except ValueError:
         return None
-
-
-def _narrow_to_integers(
-    column: Column, floats: NDArray[np.float64], is_present: NDArray[np.bool_], mark: str
-) -> PlainNumbers | None:
-    """Return the present cells as integers if they are written as such, and restore the gaps between them."""
-    compute = import_arrow().compute
-    has_fractions = (np.abs(np.trunc(floats)) < np.abs(floats)).any()
-    if has_fractions or not len(floats) or compute.any(compute.match_substring(column, ".")).as_py():
-        return PlainNumbers(_restore_gaps(floats, is_present), mark)
-    try:
-        return PlainNumbers(_restore_gaps(cast_to_numpy(column, "int64"), is_present), None)
-    except ValueError:  # such as +1, NaN or 2**63
-        return None
+    return PlainNumbers(_restore_gaps(values, is_present), marks[0] if marks else None)
 
 
 def _restore_gaps(values: NDArray[Any], is_present: NDArray[np.bool_]) -> NDArray[Any]:
@@ -97,6 +96,10 @@ class DecimalMarkDetector:
         """Collect the evidence in a column, given with its line numbers and the result of `cast_numbers`."""
         if numbers is not None and (numbers.mark is None or numbers.mark in self._certain):
             return
+        if numbers is not None and len(column) > _PROBED_CELLS:  # the first cells usually decide
+            self.add(column[:_PROBED_CELLS], lines, numbers)
+            if numbers.mark in self._certain:
+                return
         has_mark = match_cells(column, "[.,\uff0e\uff0c]")
         positions = np.flatnonzero(has_mark)
         if numbers is not None:  # they all have the same mark, so one cell of each kind stands for all

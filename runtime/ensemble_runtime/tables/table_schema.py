@@ -15,7 +15,7 @@ from ensemble_runtime.tables.columns import (
     exact_columns_for,
     find_columns,
     format_names,
-    list_date_columns,
+    list_columns_of_types,
     list_json_columns,
     map_columns,
     select_columns,
@@ -113,11 +113,13 @@ class TableSchema:
     ) -> Selection:
         columns = list(dict.fromkeys([*features, *labels]))
         paths = find_path_columns(self._inputs, reader, features)
+        # A BYTES input may have floats too, whose decimal mark is that of the file.
+        floats = set(self._match_declared(features, list_columns_of_types(self._inputs, "Float")).values())
 
         def is_text(name: str) -> bool:
             if name in labels:
                 return self._has_text_labels
-            return name in paths or self._is_text(name)
+            return name in paths or (self._is_text(name) and name not in floats)
 
         def is_typed(name: str) -> bool:
             return name not in labels and (name in paths or self._is_typed(name))
@@ -126,7 +128,7 @@ class TableSchema:
             return name not in labels and (name in paths or self._is_exact(name))
 
         json_columns = self._match_declared(features, list_json_columns(self._inputs)).values()
-        date_columns = self._match_declared(features, list_date_columns(self._inputs)).values()
+        date_columns = self._match_declared(features, list_columns_of_types(self._inputs, "Date", "Timestamp")).values()
         return Selection(
             columns,
             ids,

@@ -19,10 +19,10 @@ from ensemble_runtime.gateway.ui import read_first_row
 from ensemble_runtime.tables.batches import read_columns
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.server import ServedModel, TensorMetadata
-from ensemblectl.data import sources
 from ensemblectl.data.files import find_sources, read_rows, read_typed_rows
 from ensemblectl.data.inputs import DataOptions, read_inputs
 from ensemblectl.data.memory import open_rows
+from ensemblectl.data.readers import opening
 
 FRAME = pd.DataFrame(
     {
@@ -114,7 +114,7 @@ def test_web_ui_converts_only_the_needed_columns() -> None:
 
 
 def test_decompressed_size_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sources, "_MAX_DECOMPRESSED_BYTES", 1000)
+    monkeypatch.setattr(opening, "_MAX_DECOMPRESSED_BYTES", 1000)
     (tmp_path / "a.csv.gz").write_bytes(gzip.compress(b"a\n" + b"1\n" * 1000))
     with pytest.raises(DataError, match="split the file"):
         read_rows(tmp_path / "a.csv.gz")

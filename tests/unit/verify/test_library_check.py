@@ -228,9 +228,7 @@ def test_python_member_has_no_independent_reference(tmp_path):
 def test_file_that_pandas_reads_differently_is_not_compared(tmp_path):
     table = make_table(50, categories=False)
     model = train("XGBoost", table)
-    result = check(
-        save(model, tmp_path), "XGBoost", write_csv(table, tmp_path, header=False), model.predict_proba(table)
-    )
+    result = check(save(model, tmp_path), "XGBoost", write_csv(table[1:], tmp_path), model.predict_proba(table))
     assert not result.comparisons
     assert "pandas reads 49 rows" in result.cause
     assert result.reason is UnverifiedReason.REFERENCE_FAILED

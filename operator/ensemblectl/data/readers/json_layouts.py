@@ -55,10 +55,7 @@ def extract_records(document: Any, source: str, *, may_be_one_record: bool) -> t
         document = document[key]
     if isinstance(document, list):
         return document, False
-    if not isinstance(document, dict) or not document:
-        return [document], False
-    has_column_lists = not may_be_one_record and _has_column_lists(document)
-    if not (has_column_lists or _is_split_orient(document) or _is_indexed(document)):
+    if not _is_table(document, may_be_one_record=may_be_one_record):
         return [document], False
     columns = dict(extract_columns(document, source))
     if isinstance(document.get("schema"), dict) and document["schema"].get("primaryKey") == ["index"]:
@@ -67,6 +64,12 @@ def extract_records(document: Any, source: str, *, may_be_one_record: bool) -> t
     if len(set(map(len, lists))) > 1:
         raise DataError(f"{source}: its inputs differ in their numbers of rows; give them one number")
     return [dict(zip(columns, row, strict=True)) for row in zip(*lists, strict=True)], True
+
+
+def _is_table(value: Any, *, may_be_one_record: bool) -> bool:
+    if not isinstance(value, dict):
+        return False
+    return _is_split_orient(value) or _is_indexed(value) or (_has_column_lists(value) and not may_be_one_record)
 
 
 def _find_wrapper_key(value: Mapping[str, Any]) -> str | None:

@@ -17,8 +17,8 @@ from ensemblectl.integrations.autogluon.commands import PredictorCheckRequest
 from ensemblectl.integrations.autogluon.reference import build_frame, predict_rows
 from ensemblectl.verify.commands import MemberCheck, RejectedRow, UnverifiedReason
 from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError
-from ensemblectl.verify.references.libraries.rows import read_user_rows
 from ensemblectl.verify.references.threads import compare_on_either_thread_count
+from ensemblectl.verify.references.user_files import read_user_rows
 
 _CHANGED = "the manifest or the predictor has changed since the import; run `ensemblectl init` again"
 _ROUNDING = "if few rows differ, a rounding error of one stack level has crossed a split of the next; otherwise "

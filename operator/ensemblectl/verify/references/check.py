@@ -45,11 +45,12 @@ from ensemblectl.verify.references.libraries.base import (
     Subject,
 )
 from ensemblectl.verify.references.libraries.networks import open_onnx_reference, open_torch_reference
-from ensemblectl.verify.references.libraries.rows import UserRows, make_array_rows, read_user_rows
+from ensemblectl.verify.references.libraries.rows import UserRows, make_array_rows
 from ensemblectl.verify.references.libraries.stacks import add_stacked_columns, list_member_inputs
 from ensemblectl.verify.references.libraries.tables import open_table_reference
 from ensemblectl.verify.references.photos import open_photo_reference, restore_boxes
 from ensemblectl.verify.references.threads import compare_on_either_thread_count
+from ensemblectl.verify.references.user_files import read_user_rows
 
 OpenReference = Callable[[Subject, UserRows], Reference]
 ChooseReference = Callable[[Member], OpenReference | None]

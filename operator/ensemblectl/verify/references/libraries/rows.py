@@ -1,33 +1,18 @@
-"""Gives the user's rows to the libraries as a notebook would have them, in pandas and NumPy.
-
-The shared reader only splits and decodes a text file. The manifest's columns and types, which are under test, play no
-part, except that its dates are respelled.
-"""
+"""The user's rows in pandas and NumPy, and the columns of them that a notebook would give to a model."""
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import IO, Any
+from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.tables.batches import Selection, read_columns
-from ensemble_runtime.tables.columns import find_columns, list_date_columns
-from ensemble_runtime.tables.csv_tables import CsvReader
-from ensemble_runtime.tables.parsing import NULL_WORDS, ignore_warning, parse_column
-from ensemble_runtime.util.npz import load_numpy_file
-from ensemblectl.data.readers.json_layouts import extract_records
-from ensemblectl.data.readers.json_tables import parse_json, read_line_records
-from ensemblectl.data.readers.opening import open_content
-from ensemblectl.data.readers.values import fill_gaps
 from ensemblectl.verify.commands import DataFile
-from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError, Subject
+from ensemblectl.verify.references.libraries.base import Array, ReferenceFailedError, Subject
 
 _REMEDY = "pass a plain CSV or Parquet file"
 
@@ -91,54 +76,6 @@ class ColumnOrder:
         )
 
 
-def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
-    """Read a file.
-
-    Raises:
-        ReferenceFailedError: pandas cannot read the file, or finds another number of rows than the server's reader.
-    """
-    try:
-        rows = _read(file, inputs)
-    except NoReferenceError:
-        raise
-    except ImportError as error:
-        raise ReferenceFailedError(f"reading the data needs {error.name or error}; install it") from error
-    except Exception as error:  # pandas and its parsers raise many types
-        raise ReferenceFailedError(f"pandas cannot read {file.path.name} ({str(error).strip()}); {_REMEDY}") from error
-    if rows.frame is not None and len(rows.frame) != file.row_count:
-        raise ReferenceFailedError(
-            f"pandas reads {len(rows.frame)} rows from {file.path.name}, and the server {file.row_count}; {_REMEDY}"
-        )
-    return rows
-
-
-def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
-    if file.path.is_dir():
-        raise NoReferenceError("folders cannot be read independently of the server")
-    with file.path.open("rb") as stream:
-        content = open_content(stream, file.path.name, file.encoding, is_streamed=False)
-        if content.kind in ("npy", "npz"):
-            return _read_numpy(file, content.stream, inputs)
-        import pandas
-
-        if content.kind == "parquet":
-            return UserRows(file, pandas.read_parquet(content.stream).reset_index(drop=True))
-        if content.kind == "table":
-            return _read_csv(file, content.lines, inputs)
-        if content.kind == "lines":
-            records = [record for batch in read_line_records(content.lines) for record in batch.list_records()]
-        else:
-            document = parse_json("".join(content.lines), file.path.name)
-            records, _ = extract_records(document, file.path.name, may_be_one_record=False)
-    return UserRows(file, pandas.DataFrame(records).rename(columns=str))
-
-
-def _read_numpy(file: DataFile, stream: IO[bytes], inputs: Sequence[TensorSpec]) -> UserRows:
-    loaded = load_numpy_file(stream)
-    arrays = {inputs[0].name: loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
-    return make_array_rows(file, arrays, inputs)
-
-
 def make_array_rows(file: DataFile, arrays: dict[str, Array], inputs: Sequence[TensorSpec]) -> UserRows:
     """Return the rows of some arrays, with a table of those whose columns have names."""
     columns = {name: values for name, values in arrays.items() if values.ndim == 1}
@@ -150,51 +87,6 @@ def make_array_rows(file: DataFile, arrays: dict[str, Array], inputs: Sequence[T
     except ImportError:  # arrays that hold whole inputs need no table
         return UserRows(file, arrays=arrays)
     return UserRows(file, pandas.DataFrame(columns) if columns else None, arrays=arrays)
-
-
-def _read_csv(file: DataFile, lines: Iterator[str], inputs: Sequence[TensorSpec]) -> UserRows:
-    """Have pandas choose the types and the missing values, from the table as a plain CSV file would hold it."""
-    import pandas
-
-    reader = CsvReader(lines, file.path.name, file.decimal, ignore_warning, is_streamed=False)
-    names = list(reader.names)
-    is_any = set(names).__contains__
-    as_texts = Selection(
-        names,
-        is_text=is_any,
-        is_typed=is_any,
-        literal_values=dict.fromkeys(names, tuple(NULL_WORDS)),
-        is_date=set(find_columns(list_date_columns(inputs), names).values()).__contains__,
-    )
-    raw_cells = pandas.DataFrame(read_columns(reader, as_texts)).astype(object)
-    raw_cells = raw_cells.where(raw_cells.notna(), np.nan)
-    cells = raw_cells.mask(raw_cells.isin(NULL_WORDS))
-    plain = io.StringIO(cells.to_csv(index=False, quoting=csv.QUOTE_ALL), newline="")
-    frame = pandas.read_csv(plain, float_precision="round_trip", low_memory=False).set_axis(names, axis=1)
-
-    for name, numbers in _parse_localized_numbers(frame, cells, file.decimal).items():
-        frame[name] = numbers
-    return UserRows(file, frame, cells, raw_cells=raw_cells)
-
-
-def _parse_localized_numbers(frame: Any, cells: Any, decimal: str | None) -> dict[str, Array]:
-    """Return the columns with decimal commas or thousands separators, which pandas reads only if it is told."""
-
-    def parse(names: Iterable[str], mark: str) -> dict[str, Array]:
-        columns = {name: parse_column(cells[name].fillna("").str.strip().tolist(), mark) for name in names}
-        return {name: fill_gaps(values) for name, values in columns.items() if values.dtype.kind in "iuf"}
-
-    texts = frame.select_dtypes(exclude=["number", "bool"]).columns
-    with_points = parse(texts, ".")
-    with_commas = parse(texts, ",")
-    if decimal == "." or (decimal is None and with_commas.keys() <= with_points.keys()):
-        return with_points
-    with_commas = parse(frame.columns, ",")
-    needs_points = frame.select_dtypes("float").columns.difference(list(with_commas)).size > 0
-    # A column that no model reads may have the other mark.
-    if decimal is None and needs_points:
-        return {name: values for name, values in with_commas.items() if name in texts} | with_points
-    return with_points | with_commas
 
 
 def _simplify_name(name: str) -> str:
