@@ -15,6 +15,7 @@ from ensemble_runtime.tables.arrow_arrays import (
     import_arrow,
     join_cells,
     match_cells,
+    replace_character,
     take_positions,
 )
 from ensemble_runtime.tables.parsing import MISSING_VALUES, parse_number
@@ -56,7 +57,7 @@ def _cast_present_cells(column: Column, is_present: NDArray[np.bool_]) -> PlainN
     if len(marks) > 1 or is_hexadecimal:
         return None
     if marks == [","]:
-        column = import_arrow().compute.replace_substring(column, ",", ".")
+        column = replace_character(column, b",", b".")
     dtype = "float64" if marks else "int64"
     try:
         column[:_PROBED_CELLS].cast(dtype)  # a cast does not stop at its first failure, and failures are slow
