@@ -144,7 +144,6 @@ nav:
           - reference/model-sources.md
           - reference/images.md
           - reference/metrics.md
-          - reference/older-releases.md
   - Design:
       - design/architecture.md
       - design/life-of-a-request.md

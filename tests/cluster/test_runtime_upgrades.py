@@ -19,13 +19,11 @@ import yaml
 
 from support.releases import (
     PREVIOUS_RELEASE,
-    RELEASE_4,
-    RELEASE_5,
-    RELEASE_6,
-    RELEASE_7,
     ROOT,
+    UNSUPPORTED_RELEASE,
     extract_release,
     read_upgrade_command,
+    tag_images_with_commit,
 )
 from support.testbed.binaries import provide
 from support.testbed.helm import Helm
@@ -76,9 +74,7 @@ class Installation:
             operator.program.kill(signal.SIGTERM)
 
 
-@pytest.fixture(
-    params=[PREVIOUS_RELEASE, RELEASE_7, RELEASE_6, RELEASE_5, pytest.param(RELEASE_4, marks=pytest.mark.slow)]
-)
+@pytest.fixture(params=[PREVIOUS_RELEASE])
 def installation(
     request: pytest.FixtureRequest,
     kwok: Kwok,
@@ -89,6 +85,7 @@ def installation(
 ) -> Iterator[Installation]:
     helm = Helm(provide(["helm"], print)["helm"], tmp_path, kwok.plane.kubeconfig())
     previous = extract_release(request.param, tmp_path / "previous")
+    tag_images_with_commit(previous, request.param)
     helm.install("ensembles", namespace, {"watchNamespaces": [namespace]}, chart=previous / "charts" / "ensembles")
     space = Space(kwok.plane, namespace)
     space.profiles("a", "b")
@@ -149,6 +146,32 @@ def test_upgrade_to_a_broken_runtime_causes_no_outage(installation: Installation
         assert failed.returncode == 76, failed.stderr
         assert "one: RolledBack: pod" in failed.stdout
         assert list_uids(space) == before
+
+
+@pytest.mark.parametrize("installation", [UNSUPPORTED_RELEASE], indirect=True)
+def test_unsupported_runtime_keeps_serving_until_the_step_in_its_status(installation: Installation) -> None:
+    space = installation.space
+    deploy_with_previous_release(installation)
+    before = list_uids(space)
+
+    installation.upgrade()
+    with installation.run_operator():
+        wait_for_runtimes(space, "Outdated", installation.old_image)
+        for name in NAMES:
+            # The first cycle deletes no pod, so only a later one shows that the operator keeps them.
+            space.apply(name, devices=ONE_GPU, priority=1)
+            wait_for(lambda name=name: space.is_current(name, "Accepted", "False"), "the status of the edit")
+            _, reason, message = space.condition(name, "Accepted")
+            assert reason == "RuntimeTooOld"
+            assert "ensemblectl upgrade" in message
+            assert space.condition(name, "Ready")[0] == "True"
+        assert list_uids(space) == before
+
+        done = run_upgrade("--all")
+        assert done.returncode == 0, done.stdout + done.stderr
+        wait_for_runtimes(space, "Current", NEW)
+        for name in NAMES:
+            space.wait(name, "UpToDate")
 
 
 @pytest.mark.slow

@@ -4,22 +4,15 @@ import json
 import sys
 
 from ensemble_runtime.__main__ import _build_parser
+from ensemble_runtime.commands.model_files import FetchRequest
+from ensemble_runtime.commands.profiling import PartitionRequest, ProfileRequest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
-from ensemble_runtime.partition.report import PartitionRequest
-from ensemble_runtime.profiling.profiler import ProfileRequest
 
 request = json.load(sys.stdin)
-if request["release"] == 4:
-    from ensemble_runtime.profiling.profiler import FetchRequest
-
-    parser = _build_parser()
-else:
-    from ensemble_runtime.commands.model_files import FetchRequest
-
-    parser = _build_parser("serve")  # without the plug-ins, whose entry points are those of the checkout
+parser = _build_parser("serve")  # without the plug-ins, whose entry points are those of the checkout
 
 DOCUMENTS = {
     "serve": RuntimeConfig,

@@ -7,20 +7,19 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[2]
 RELEASE_9 = "ce7b9f9c"
 """It had the version 0.9.0."""
-PREVIOUS_RELEASE = "72232c88"
-PREVIOUS_VERSION = "0.8.0"
-RELEASE_7 = "91e13555"
-"""It had the version 0.7.0."""
-RELEASE_6 = "f7ceee30"
-"""It had the version 0.6.0."""
-RELEASE_5 = "5f9acb54"
-"""It had the version 0.5.0."""
+PREVIOUS_RELEASE = "ce7b9f9c"
+PREVIOUS_VERSION = "0.9.0"
+SUPPORTED_RELEASES = {9: "ce7b9f9c"}
+"""The commits of the releases whose runtimes the operator builds pods for; see `api.runtime_releases`."""
+UNSUPPORTED_RELEASE = "72232c88"
+"""The last release, 0.8.0, whose pods only keep serving."""
 RELEASE_4 = "a490328a"
-"""The oldest release whose runtime the operator supports. It had the version 0.1.0."""
+"""The last release whose CRDs did not validate the options of transforms."""
 _PATHS = ("operator", "runtime", "crds", "charts", "pyproject.toml", "README.md", "LICENSE")
 
 
@@ -32,6 +31,13 @@ def extract_release(commit: str, folder: Path) -> Path:
     folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
     return folder
+
+
+def tag_images_with_commit(source: Path, commit: str) -> None:
+    """Change the default tags of a release's chart. Until the next release, the checkout has the same version."""
+    file = source / "charts" / "ensembles" / "Chart.yaml"
+    chart = yaml.safe_load(file.read_text())
+    file.write_text(yaml.safe_dump(chart | {"appVersion": commit}))
 
 
 def read_upgrade_command() -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -210,11 +211,13 @@ class SimulatedCluster:
         )
         self.restart_operator()
 
-    def forget_runtimes(self) -> None:
-        """Make the pods and revisions look like those of a release that recorded no runtime."""
+    def set_runtime_release(self, release: int | None) -> None:
+        """Make the pods and revisions look like those of another release. With None, they record no runtime."""
         for body in (*self.api.list_objects("Pod"), *self.api.list_objects("ControllerRevision")):
-            if RUNTIME_ANNOTATION in body["metadata"].get("annotations", {}):
-                self.api.update(body, {"metadata": {"annotations": {RUNTIME_ANNOTATION: None}}})
+            recorded = body["metadata"].get("annotations", {}).get(RUNTIME_ANNOTATION)
+            if recorded is not None:
+                runtime = None if release is None else json.dumps(json.loads(recorded) | {"release": release})
+                self.api.update(body, {"metadata": {"annotations": {RUNTIME_ANNOTATION: runtime}}})
 
     def restart_operator(self) -> None:
         worker = InProcessScheduler()

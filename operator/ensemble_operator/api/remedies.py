@@ -8,6 +8,7 @@ from collections.abc import Mapping
 _PULL = "check the image name and the registry, and set a pull Secret in spec.placement.imagePullSecrets"
 QUOTA_REMEDY = "raise the namespace's ResourceQuota, or request less"
 MEMORY_REMEDY = "request less memory in spec.placement.resources, allow smaller batch sizes, or add a larger node"
+UPGRADE_REMEDY = "run `ensemblectl upgrade` to move the ensemble to the default runtime image"
 _EDIT = "fix the cause; the rollout is retried when the spec changes"
 _LOG = "check the previous container's log: kubectl logs POD --previous"
 
@@ -47,7 +48,7 @@ REMEDIES: Mapping[str, str] = {
     "AnotherOperator": "uninstall one of the two releases, or let them watch different namespaces",
     "HpaConflict": "delete the HorizontalPodAutoscaler, or remove spec.autoscaling",
     "TargetUnreachable": "raise spec.objective.p99Ms or spec.autoscaling.maxDevices, or add faster devices",
-    "NoLoadData": "let the operator reach the pods in your NetworkPolicies, or restart pods of an earlier release",
+    "NoLoadData": "let the operator reach the pods in your NetworkPolicies",
     "ScalingLimited": "raise spec.autoscaling.maxDevices or spec.objective.p99Ms, or free devices for larger replicas",
     "UnevenTraffic": "let clients open more connections, or put a proxy that balances requests before the Service",
     "NoCopies": "increase spec.replicas",

@@ -41,7 +41,6 @@ from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
 from ensemble_operator.manifests.revision import Runtime
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.manifests.shared_layers import FIRST_RELEASE_WITH_LAYERS
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_operator.planner.variants.partitioning import is_pair, pair_type
 from ensemble_operator.profiles.profile import Profile
@@ -309,8 +308,7 @@ def _complete_result(profile: Profile, pod: ManagedPod, request: ProfilingReques
         were_layers_requested = missing.needs_layers
     else:
         member = next(member for member in request.ensemble.spec.members if member.name == missing.member)
-        is_supported = request.runtime is None or request.runtime.release >= FIRST_RELEASE_WITH_LAYERS
-        were_layers_requested = member.can_share_layers and is_supported
+        were_layers_requested = member.can_share_layers
     given = replace(profile, points=missing.known, has_no_layers=were_layers_requested and _has_succeeded(pod))
     return merge_profiles(given, profile)
 

@@ -11,34 +11,29 @@ from collections.abc import Mapping
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Strategy
-from ensemble_operator.api.runtime_releases import list_newer_fields
 from ensemble_operator.inventory.usage import DOWNLOAD_CONTAINER
 from ensemble_operator.manifests.container import build_container
 from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.pod import CONFIG_FILE, CONFIG_FOLDER, UPDATE_PATH
-from ensemble_operator.manifests.revision import FIRST_RELEASE_WITH_FITTED_FIELDS
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config.updates import SIDECARS_VARIABLE, list_fitted_files, list_version_files
 
-_FIRST_RELEASE = 5
-"""The first release whose runtime has the subcommand."""
 _MILLIS = 100
 _MEMORY_MIB = 384
 """An object store's client with its read-ahead buffers."""
 _SHARED_VOLUMES = ("config", "update", "cache")
 
 
-def select_download_secrets(spec: EnsembleSpec, runtime_release: int, *, is_head: bool = True) -> dict[str, str]:
+def select_download_secrets(spec: EnsembleSpec, *, is_head: bool = True) -> dict[str, str]:
     """Return the Secrets that new pods get sidecars for, by the keys of `list_version_files`."""
     sources = list_version_files(spec)
-    replaces_fitted_files = is_head and runtime_release >= FIRST_RELEASE_WITH_FITTED_FIELDS
-    if not replaces_fitted_files:
+    if not is_head:
         for key in list_fitted_files(spec):
             del sources[key]
     secrets = {key: source.secret_name for key, source in sources.items() if source.secret_name}
     is_needed = bool(secrets) and _can_replace_models_in_place(spec) and not spec.devices.simulated
-    return secrets if is_needed and _has_subcommand(spec, runtime_release) else {}
+    return secrets if is_needed else {}
 
 
 def _can_replace_models_in_place(spec: EnsembleSpec) -> bool:
@@ -49,15 +44,6 @@ def _can_replace_models_in_place(spec: EnsembleSpec) -> bool:
         return True
     # A pickled transform is refitted with all models, whose second copy fits only in memory that the spec reserves.
     return not any(transform.allow_pickle for transform in spec.transforms or ())
-
-
-def _has_subcommand(spec: EnsembleSpec, runtime_release: int) -> bool:
-    if runtime_release < _FIRST_RELEASE:
-        return False
-    if spec.placement.image is None or spec.rollout.in_place:
-        return True
-    # A newly pinned image may be based on an earlier runtime, unless that would reject the spec anyway.
-    return bool(list_newer_fields(spec, _FIRST_RELEASE - 1))
 
 
 def compute_download_requests(secrets: Mapping[str, str]) -> tuple[int, int]:

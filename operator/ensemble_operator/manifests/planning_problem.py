@@ -7,7 +7,6 @@ from dataclasses import replace
 from itertools import product
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, estimate_combiner_rate, find_fusion_groups
 from ensemble_operator.manifests.gpu_workers import require_gpu
@@ -140,7 +139,6 @@ def build_problem(
     *,
     pairs: bool = False,
     folds: bool = False,
-    runtime_release: int = CURRENT_RELEASE,
     local_cores: int | None = None,
 ) -> Problem:
     """Build the planner's problem.
@@ -151,7 +149,6 @@ def build_problem(
         profiles: All known profiles. Batch sizes that a member does not allow are ignored.
         pairs: Whether members with `partition` may use two devices, if they have a profile for the pair.
         folds: Whether members that share layers or an architecture may be fused, if their profiles allow it.
-        runtime_release: The release of the runtime that serves the plan.
         local_cores: The cores of this machine, for transforms. None in a cluster, where the scheduler assigns them.
 
     Raises:
@@ -176,7 +173,7 @@ def build_problem(
         members.append(PlanMember(member.name, whole, split, loads.get(member.name, 1.0)))
     groups = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
     equalized, objective = equalize_latencies(members, groups), spec.objective
-    equalized, groups = add_sharing_groups(spec, equalized, groups, runtime_release, is_enabled=folds)
+    equalized, groups = add_sharing_groups(spec, equalized, groups, is_enabled=folds)
     fused = (fuse_members([member for member in equalized if member.name in names]) for names in groups)
     problem = Problem(
         tuple(devices),
@@ -189,7 +186,7 @@ def build_problem(
         folds=tuple(fold for fold in fused if fold is not None),
         combiner_rate=estimate_combiner_rate(spec, members, devices) if groups else None,
     )
-    problem = add_transform_stage(problem, spec, profiles, local_cores, runtime_release)
+    problem = add_transform_stage(problem, spec, profiles, local_cores)
     return replace(problem, queue=build_row_queue(spec, problem.transform))
 
 

@@ -12,7 +12,6 @@ from dataclasses import replace
 from itertools import product
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.shared_layers import has_sharing_candidates
@@ -20,9 +19,6 @@ from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_summing
-
-FIRST_RELEASE_WITH_COMPLETION = 8
-"""An ensemble with an earlier runtime requests only what it did then, so that an upgrade changes no plan."""
 
 
 def add_missing_parts(
@@ -33,7 +29,6 @@ def add_missing_parts(
     measured: ProfileTable,
     *,
     may_share: Callable[[EnsembleSpec, MemberSpec], bool] = has_sharing_candidates,
-    runtime_release: int = CURRENT_RELEASE,
 ) -> tuple[ProfileRequest, ...]:
     """Extend the missing profiles with requests for the fusion costs and layers that stored profiles lack.
 
@@ -43,7 +38,6 @@ def add_missing_parts(
         missing: The profile points that planning needs.
         measured: Measured profiles only. Profiles that users wrote are never extended.
         may_share: Returns whether a member's layers are worth measuring.
-        runtime_release: The release of the runtime that would measure them.
     """
     wanted = {want.key: want for want in missing}
     kinds = {device.type: device.kind for device in devices}
@@ -54,13 +48,8 @@ def add_missing_parts(
         if profile is None or kind not in spec.get_device_kinds(member):
             continue
 
-        if runtime_release >= FIRST_RELEASE_WITH_COMPLETION:
-            lacks_costs = _has_unmeasured_costs(member, profile) and _can_gain(spec, kind, profile)
-            lacks_layers = not (profile.layers or profile.has_no_layers)
-        else:
-            lacks_costs = profile.architecture is None and can_gain_from_fusion(kind, profile.points[0].seconds)
-            lacks_layers = False
-
+        lacks_costs = _has_unmeasured_costs(member, profile) and _can_gain(spec, kind, profile)
+        lacks_layers = not (profile.layers or profile.has_no_layers)
         if lacks_layers and may_share(spec, member):
             wanted[want.key] = replace(want, known=profile.points, needs_layers=True)
         elif (lacks_costs or want.batch_sizes) and can_be_fused(spec, member, kind):

@@ -24,7 +24,6 @@ from ensemble_operator.manifests.objects import (
     make_profiling_name,
 )
 from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, Workload, build_claim_template, build_pod
-from ensemble_operator.manifests.profile_completion import FIRST_RELEASE_WITH_COMPLETION
 from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
@@ -88,8 +87,6 @@ GPU_PROFILER_BYTES = GPU_CELL_BYTES + TORCH_BYTES
 """The host memory that a pod requests for profiling on a GPU."""
 CPU_PROFILER_BYTES = 1024 * MIB
 """The memory that a pod requests for profiling on a CPU device."""
-FIRST_RELEASE_WITH_SAMPLES = 7
-"""Earlier runtimes reject a profiling request with `verification`."""
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
 """The minimum for profiling. A smaller quota rejects the pod."""
@@ -126,11 +123,10 @@ def build_profiling_objects(
     name = make_profiling_name(key, hash_profiling_inputs(ensemble.spec, member))
     common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
     is_claimed = device.driver is not None
-    reads_samples = second is None and settings.runtime_release >= FIRST_RELEASE_WITH_SAMPLES
     fields = {field: getattr(member, field) for field in (*_MODEL_FIELDS, "name", "precision", "prepare")}
     pinned = Member(model=_pin_model(member, digest), **fields)
     files = [Member(name=member.name, model=pinned.model, prepare=member.prepare)]
-    files += model_volumes.list_samples_to_fetch(ensemble.spec) if reads_samples else []
+    files += model_volumes.list_samples_to_fetch(ensemble.spec) if second is None else []
     sources = _list_sources(files)
     # Without a Secret, the container downloads the files itself.
     is_private = any(source.secret_name for source in sources)
@@ -169,9 +165,9 @@ def build_profiling_objects(
             _dump_tensor(tensor) for tensor in ensemble.spec.combination.to_member_outputs(ensemble.spec.outputs)
         ]
         request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
-        request |= _describe_samples(ensemble.spec, reads_samples=reads_samples)
+        request |= _describe_samples(ensemble.spec)
         request |= {"folds": True} if can_be_fused(ensemble.spec, member, device.kind) else {}
-        request |= _describe_completion(known, settings.runtime_release, needs_layers=needs_layers)
+        request |= _describe_completion(known, needs_layers=needs_layers)
     else:
         request = {"member": dump_without_defaults(profiled), "inputs": inputs, **extent, "chart": False}
     data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
@@ -186,20 +182,18 @@ def _list_sources(files: Iterable[Member]) -> list[ModelSource]:
     return [source for file in files for source in file.sources]
 
 
-def _describe_samples(spec: EnsembleSpec, *, reads_samples: bool) -> Object:
+def _describe_samples(spec: EnsembleSpec) -> Object:
     verification = model_volumes.resolve_verification_in_pod(spec.verification)
-    if verification is None or not reads_samples:
+    if verification is None:
         return {}
     return {"verification": dump_without_defaults(verification)}
 
 
-def _describe_completion(known: Sequence[Point], runtime_release: int, *, needs_layers: bool) -> Object:
+def _describe_completion(known: Sequence[Point], *, needs_layers: bool) -> Object:
     if not known:
         return {}
-    request: Object = {"known": list(map(dump_known_point, known))}
-    if runtime_release >= FIRST_RELEASE_WITH_COMPLETION:
-        request["layers" if needs_layers else "skipLayers"] = True
-    return request
+    layers_key = "layers" if needs_layers else "skipLayers"
+    return {"known": list(map(dump_known_point, known)), layers_key: True}
 
 
 def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:

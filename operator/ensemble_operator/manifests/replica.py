@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.inventory.unpinned import is_unpinned
 from ensemble_operator.inventory.usage import compute_pod_requests
@@ -49,7 +48,6 @@ from ensemble_operator.manifests.resources import (
     split_plan_by_pod,
 )
 from ensemble_operator.manifests.revision import (
-    FIRST_RELEASE_WITH_FITTED_FIELDS,
     SPEC_REVISION_LABEL,
     PodRevision,
     VersionId,
@@ -99,7 +97,7 @@ def build_replica_objects(
 
     has_own_node = not is_unpinned(plan.devices)
     objects = []
-    for part, config in build_pod_configs(ensemble, plan, digests, name_pod, settings.runtime_release):
+    for part, config in build_pod_configs(ensemble, plan, digests, name_pod):
         fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(ensemble, part, digests, plan))
         data = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
         data |= {fetch.file: fetch.request for fetch in fetches}
@@ -133,7 +131,7 @@ def build_replica_objects(
         add_serving_settings(spec, config.serving)
         add_update_volume(spec)
         _add_scheduling_hints(template, plan, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
-        download_secrets = select_download_secrets(ensemble.spec, settings.runtime_release, is_head=part.head)
+        download_secrets = select_download_secrets(ensemble.spec, is_head=part.head)
         add_download_sidecars(spec, download_secrets, settings)
         if part.head:
             mount_serving_secrets(spec, ensemble.spec.serving)
@@ -161,9 +159,8 @@ def build_replica_objects(
             **labels.annotate_stage_ratios(cascade.reached if cascade else ()),
             **labels.annotate_transform_cores(_get_transform_cores(part, plan)),
             labels.MODEL_BYTES: str(max(0, limit - resources.memory_bytes + model_bytes + SLACK_BYTES)),
-            **_annotate_version(Version.of(config, version or spec_version), settings.runtime_release),
+            **_annotate_version(Version.of(config, version or spec_version)),
             **labels.annotate_download_secrets(download_secrets),
-            labels.MOVABLE: "true",
         }
         metadata = owner.metadata(name, pod_labels, annotations)
         objects.append(template.to_pod(metadata))
@@ -185,11 +182,9 @@ def _choose_node(part: PodPlan, plan: Plan) -> str | None:
     return None if is_simulated or is_unpinned(plan.devices) else part.node
 
 
-def _annotate_version(version: Version, runtime_release: int) -> labels.Labels:
+def _annotate_version(version: Version) -> labels.Labels:
     annotations = labels.annotate_update(Update(current=version.without_fitted_fields()))
-    if runtime_release >= FIRST_RELEASE_WITH_FITTED_FIELDS:
-        annotations[labels.FITTED] = hash_fitted_fields(version)
-    return annotations
+    return annotations | {labels.FITTED: hash_fitted_fields(version)}
 
 
 def _get_transform_cores(part: PodPlan, plan: Plan) -> labels.TransformCores | None:
@@ -220,13 +215,12 @@ def build_pod_configs(
     plan: Plan,
     digests: Mapping[str, str],
     pod_name: Callable[[PodPlan], str] = lambda part: f"shard-{part.index}",
-    runtime_release: int = CURRENT_RELEASE,
 ) -> list[tuple[PodPlan, RuntimeConfig]]:
     """Return each pod of a replica with its configuration, the head first."""
     head, *rest = split_plan_by_pod(plan)
     service = make_shards_name(ensemble.metadata.name)
     urls = [(part, f"http://{pod_name(part)}.{service}:{PORT}") for part in rest]
-    shards = ((part, build_shard_config(ensemble, digests, plan, part, runtime_release)) for part in rest)
+    shards = ((part, build_shard_config(ensemble, digests, plan, part)) for part in rest)
     return [(head, build_head_config(ensemble, digests, plan, head, urls)), *shards]
 
 

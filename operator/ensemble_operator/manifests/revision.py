@@ -28,6 +28,7 @@ from pydantic import ConfigDict, Field
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.api.runtime_releases import OLDEST_SUPPORTED_RELEASE
 from ensemble_operator.api.status import RolloutPhase
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, dump_without_defaults, hash_json
@@ -49,9 +50,6 @@ RolloutId = NewType("RolloutId", str)
 
 POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
-
-FIRST_RELEASE_WITH_FITTED_FIELDS = 7
-"""Earlier runtimes replace only members and samples in place, and analyze only combined rows."""
 
 _POD_FIELDS = (
     "restarted_at",
@@ -144,7 +142,7 @@ MODEST_DEFAULT_ANNOTATION = f"{labels.GROUP}/modest-default"
 STATE_ANNOTATION = f"{labels.GROUP}/rollout"
 """The `RolloutState` of the revision."""
 RUNTIME_ANNOTATION = f"{labels.GROUP}/runtime"
-"""The `Runtime` of a revision or of a pod. Those of earlier releases lack it."""
+"""The `Runtime` of a revision or of a pod."""
 
 _UNVERSIONED_FIELDS = {"replicas", "autoscaling", "suspend", "mode", "priority", "preemption", "rollout", "service"}
 
@@ -178,6 +176,15 @@ class Runtime(Schema):
 
     release: int = Field(description="The release whose commands and configuration the images accept.")
     images: dict[str, str] = Field(description="By variant, because a replica can move between CPUs and GPUs.")
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether the operator knows which commands and configuration the images accept."""
+        return self.release >= OLDEST_SUPPORTED_RELEASE
+
+
+UNRECORDED_RUNTIME = Runtime(release=0, images={})
+"""Stands for the runtime of a pod or a served revision without `RUNTIME_ANNOTATION`. It is not supported."""
 
 
 class RolloutState(Schema):

@@ -11,7 +11,7 @@ from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
 
 def build_row_queue(spec: EnsembleSpec, stage: TransformStage | None) -> RowQueue:
     """Return the queue that an ensemble's runtime will have. `stage` has the profile of its transforms."""
-    # The longer queue of a table is left out. Earlier runtimes lack it, and an upgrade must not change their plans.
+    # The longer queue of a table is left out. Counting it would change the plans of running pods.
     rows = spec.serving.queue_rows or count_default_queue_rows(estimate_tensor_bytes(spec))
     return RowQueue(rows, spec.serving.gateway_count, is_ordered=_has_several_rows_per_item(spec, stage))
 

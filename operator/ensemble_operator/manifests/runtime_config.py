@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from ensemble_operator.api.cpu_types import to_generic_type
-from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
+from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
 from ensemble_operator.manifests.fusion import split_groups_by_stage
@@ -35,7 +35,6 @@ from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.stacking import is_stacked
 
 PORT = 8000
-_FIRST_RELEASE_WITH_NON_FINITE_SHARDS = 9
 _TIMEOUT_FACTOR = 3
 """Unless the manifest sets a timeout, a member counts as hung after this multiple of the plan's slowest batch."""
 
@@ -138,7 +137,7 @@ def _compute_under_load_requests(ensemble: InferenceEnsemble, plan: Plan) -> int
 
 
 def build_shard_config(
-    ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan, runtime_release: int
+    ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan
 ) -> RuntimeConfig:
     """Build the configuration of a shard, which runs its own members and leaves quorum and combination to the head."""
     spec = ensemble.spec
@@ -158,7 +157,7 @@ def build_shard_config(
         shard=config.Shard(
             token_file=TOKEN_FILE,
             predictions=predictions if needs_predictions else None,
-            passes_non_finite=_select_passes_non_finite(spec, runtime_release),
+            passes_non_finite=can_pass_non_finite(spec),
         ),
         serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
             update={"quorum": None, "gateways": None}
@@ -168,12 +167,6 @@ def build_shard_config(
         shared_layers=_list_sharing_members(plan),
         verification=resolve_verification_in_pod(spec.verification),
     )
-
-
-def _select_passes_non_finite(spec: EnsembleSpec, runtime_release: int) -> bool | None:
-    """Return None instead of False, so that the field is left out for an earlier runtime."""
-    has_field = runtime_release >= _FIRST_RELEASE_WITH_NON_FINITE_SHARDS
-    return True if has_field and can_pass_non_finite(spec) else None
 
 
 def to_runtime_member(member: MemberSpec, digest: str) -> Member:

@@ -12,7 +12,6 @@ from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.planner.variants.shared_layers import find_deepest_layer
 from ensemble_runtime.config import OutputKind
 
-FIRST_RELEASE_WITH_LAYERS = 6
 _MIN_SHARED_TIME = 0.1
 """A smaller fraction does not make up for holding all members on each of their devices."""
 
@@ -36,7 +35,6 @@ def add_sharing_groups(
     spec: EnsembleSpec,
     members: Sequence[PlanMember],
     architectures: Sequence[_Group],
-    runtime_release: int,
     *,
     is_enabled: bool,
 ) -> tuple[tuple[PlanMember, ...], tuple[_Group, ...]]:
@@ -47,7 +45,7 @@ def add_sharing_groups(
         architectures: The groups that may be fused because of their architecture. Each stays as it is, unless sharing
             layers is faster.
     """
-    is_possible = is_enabled and runtime_release >= FIRST_RELEASE_WITH_LAYERS and _allows_sharing(spec)
+    is_possible = is_enabled and _allows_sharing(spec)
     sharing = _find_sharing_groups(spec, members, architectures) if is_possible else ()
     return _keep_one_fusion_cost(members, sharing), (*_remove_sharing_members(architectures, sharing), *sharing)
 

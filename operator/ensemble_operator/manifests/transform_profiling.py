@@ -17,7 +17,7 @@ from ensemble_operator.manifests.objects import (
     make_profiling_name,
 )
 from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, Workload, build_pod
-from ensemble_operator.manifests.profiling import DEADLINE_SECONDS, FIRST_RELEASE_WITH_SAMPLES, PINS_FILE, REQUEST_FILE
+from ensemble_operator.manifests.profiling import DEADLINE_SECONDS, PINS_FILE, REQUEST_FILE
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, Resources
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.manifests.transforms import build_profile_request, get_transform_key, is_profiled_on_samples
@@ -45,7 +45,7 @@ def build_transform_profiling_objects(
     name = make_transform_pod_name(spec)
     files = model_volumes.list_transform_files_to_fetch(spec.transforms)
     samples = None
-    if is_profiled_on_samples(spec) and settings.runtime_release >= FIRST_RELEASE_WITH_SAMPLES:
+    if is_profiled_on_samples(spec):
         files += model_volumes.list_samples_to_fetch(spec)
         samples = model_volumes.resolve_verification_in_pod(spec.verification)
     sources = [file.model for file in files]

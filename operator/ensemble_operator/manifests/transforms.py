@@ -39,7 +39,6 @@ _ITEM_SECONDS = 0.002
 """The CPU time of passing an item between the processes, if the transforms do not process items in batches."""
 _RECORD_SECONDS = 0.0
 """The same for a record, which needs no thread, and shares its messages with those of its group."""
-_FIRST_RELEASE_WITH_RECORD_WORKERS = 9
 _MAX_WAITING_WORKERS = 64
 _MAX_WAITING_BYTES = 2048 * MIB
 """The memory of the workers that a plan adds to fill batches. Large records therefore get smaller batches."""
@@ -101,7 +100,7 @@ def build_profile_request(spec: EnsembleSpec, transforms: tuple[TransformSpec, .
 
 
 def add_transform_stage(
-    problem: Problem, spec: EnsembleSpec, profiles: ProfileTable, local_cores: int | None, runtime_release: int
+    problem: Problem, spec: EnsembleSpec, profiles: ProfileTable, local_cores: int | None
 ) -> Problem:
     """Return the problem with an ensemble's transforms, if it has any and they have a profile; see `build_problem`.
 
@@ -114,7 +113,7 @@ def add_transform_stage(
     gpu_needs = find_gpu_needs(spec)
     if gpu_needs is not None:
         profile = describe_gpu_costs(profile, gpu_needs)
-    has_record_workers = runs_records(spec) and runtime_release >= _FIRST_RELEASE_WITH_RECORD_WORKERS
+    has_record_workers = runs_records(spec)
     stage = _build_stage(spec, profile, local_cores, _RECORD_SECONDS if has_record_workers else _ITEM_SECONDS)
     if has_record_workers:
         stage = _describe_record_workers(stage, spec, profile)

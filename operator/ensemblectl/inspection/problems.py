@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from ensemble_operator.api.problems import HEALTHY_STATUS, Condition, list_problems
-from ensemble_operator.api.remedies import unadvised
-from ensemble_operator.api.status import ConditionType, Problem
+from ensemble_operator.api.status import Problem
 from ensemblectl.client.cluster import Cluster, KubeObject, get_status, is_stale
 
 _MAX_LEASE_AGE = timedelta(minutes=2)
@@ -38,9 +35,7 @@ def read_problems(cluster: Cluster, body: KubeObject) -> list[Problem]:
                 remedy=_CHECK_OPERATOR,
             )
         )
-    stored = get_status(body).get("problems")
-    if stored is None:  # an operator before 0.8.0 writes only conditions
-        return problems + list_problems(_parse_conditions(body))
+    stored = get_status(body).get("problems") or ()
     return problems + [Problem.model_validate(problem, extra="ignore") for problem in stored]
 
 
@@ -57,10 +52,3 @@ def _is_held(lease: KubeObject) -> bool:
     if not spec.get("holderIdentity") or not spec.get("renewTime"):
         return False
     return datetime.now(UTC) - datetime.fromisoformat(spec["renewTime"]) < _MAX_LEASE_AGE
-
-
-def _parse_conditions(body: KubeObject) -> Iterator[Condition]:
-    for stored in get_status(body).get("conditions") or ():
-        if stored["type"] in HEALTHY_STATUS:
-            message = unadvised(stored["reason"], stored.get("message", ""))
-            yield Condition(ConditionType(stored["type"]), stored["status"], stored["reason"], message)

@@ -13,7 +13,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.item_split import ItemBatch, SplitRows
 from ensemble_runtime.commands.table import SPLIT
 from ensemble_runtime.compare.requests import RowBatch, StoredRequest
-from ensemble_runtime.compare.samples import MAX_BYTES, Samples, read_samples, write_samples
+from ensemble_runtime.compare.samples import Samples, read_samples, write_samples
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.errors import EnsembleError
@@ -24,14 +24,12 @@ from ensemblectl.host.client import run_runtime_command
 from ensemblectl.messages import note
 from ensemblectl.verify.members import request_members
 from ensemblectl.verify.rows import Arrays
-from ensemblectl.verify.samples import count_batch_bytes
 from ensemblectl.verify.steps import replay_transforms
 
 _BATCHED_ITEMS = 32
 _SINGLE_ITEMS = 4
 _MAX_ITEM_ROWS = 256
 _MAX_REQUEST_BYTES = 24 * 2**20
-_HEADER_BYTES = 2**21
 
 
 def record_requests(spec: EnsembleSpec, server: ServedModel, items: Arrays) -> Samples | None:
@@ -68,15 +66,6 @@ def _record(spec: EnsembleSpec, server: ServedModel, items: Arrays, folder: Path
     if recorded.provenance.clock.results:
         note("the transforms read the clock, so a replica whose transforms differ will only log a warning")
     return recorded
-
-
-def add_requests(samples: Samples, recorded: Samples) -> Samples:
-    """Add as many requests as leave the file readable for earlier runtimes."""
-    free_bytes = MAX_BYTES - _HEADER_BYTES - sum(map(count_batch_bytes, samples.batches))
-    requests = _limit_size(iter(recorded.requests), min(free_bytes, _MAX_REQUEST_BYTES))
-    if not requests:
-        _note_size()
-    return replace(samples, requests=requests, provenance=recorded.provenance)
 
 
 def _note_size() -> None:

@@ -34,7 +34,7 @@ _ROWS = 32
 TARGET_BYTES = 8 * 2**20
 """Large images and masks get fewer rows, because every replica downloads and runs them at its start."""
 MAX_WHOLE_BYTES = MAX_BYTES - 2**20
-"""Outputs that fit into the file beside its headers stay whole, so that the previous release's runtime reads them."""
+"""Outputs that fit into the file beside its headers stay whole."""
 
 
 def record_samples(manifest: Manifest, server: OfflineServer, served: ServedRows) -> Samples:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -20,7 +21,7 @@ from ensemblectl.predict.run import show_row_progress
 from ensemblectl.verify.commands import MemberCheck
 from ensemblectl.verify.members import check_members, remove_transforms, serve_rows, start_server
 from ensemblectl.verify.photos import PhotoChecker, merge_checks
-from ensemblectl.verify.recorded_requests import add_requests, record_requests
+from ensemblectl.verify.recorded_requests import record_requests
 from ensemblectl.verify.rows import RowSource
 from ensemblectl.verify.samples import record_samples
 from ensemblectl.verify.served_items import ServedItems
@@ -82,9 +83,11 @@ def check_members_on_rows(
         checks = merge_checks(on_photos, [_renumber_rows(check, numbers) for check in checks])
         if not record:
             return checks, None
-        requests = record_requests(spec, server.model, served.rows.inputs) if record_items else None
+        recorded = record_requests(spec, server.model, served.rows.inputs) if record_items else None
         samples = record_samples(manifest, server, served_rows)
-    return checks, samples if requests is None else add_requests(samples, requests)
+    if recorded is None:
+        return checks, samples
+    return checks, replace(samples, requests=recorded.requests, provenance=recorded.provenance)
 
 
 def _limit_input_bytes(spec: EnsembleSpec) -> int:

@@ -3,9 +3,8 @@
 A samples file is a zip archive, which `numpy.load` opens too. It holds ``samples.json`` and one ``.npy`` entry for each
 tensor, and no pickle. Rows of one shape form a batch, so texts and tables need one batch, and ragged rows several.
 
-A file has the lowest version that can hold it, so that earlier runtimes still check its members. They ignore the
-combined outputs, and the entries below ``requests/``. Version 2 adds outputs of which only a subset is stored. In
-version 3, the requests may exceed `MAX_BYTES`, and there may be no batch.
+Files are written in version 3, and each earlier version is a subset of it. Version 2 added outputs of which only a
+subset is stored. Since version 3, the requests may exceed `MAX_BYTES`, and there may be no batch.
 """
 
 from __future__ import annotations
@@ -40,7 +39,6 @@ _HEADER = "samples.json"
 _REQUESTS = "requests/"
 _REQUEST_INDEX = f"{_REQUESTS}index.json"
 _MAX_REQUEST_ROWS = 2**20
-_ENTRY_OVERHEAD_BYTES = 256
 _REMEDY = "write it again with `save` or `ensemblectl verify --write`"
 _DTYPE_KINDS = "biufS"
 
@@ -99,16 +97,16 @@ class _BatchEntries(BaseModel):
 
     inputs: dict[str, str]
     outputs: dict[str, dict[str, str]]
-    full_shapes: dict[str, tuple[int, ...]] = Field({}, exclude_if=lambda shapes: not shapes)
-    combined: dict[str, str] = Field({}, exclude_if=lambda entries: not entries)
+    full_shapes: dict[str, tuple[int, ...]] = {}
+    combined: dict[str, str] = {}
 
 
 class _Header(_Version):
     members: dict[str, MemberDigests]
     batches: list[_BatchEntries]
-    as_trained: tuple[str, ...] = Field((), exclude_if=lambda names: not names)
-    rule: str | None = Field(None, exclude_if=lambda digest: digest is None)
-    provenance: Provenance | None = Field(None, exclude_if=lambda provenance: provenance is None)
+    as_trained: tuple[str, ...] = ()
+    rule: str | None = None
+    provenance: Provenance | None = None
     """It is set if the file has requests."""
 
 
@@ -217,7 +215,7 @@ def _encode_entries(samples: Samples) -> dict[str, bytes]:
         batches.append(_BatchEntries(inputs=inputs, outputs=outputs, full_shapes=shapes, combined=combined))
     entries = writer.entries | _encode_requests(samples.requests)
     header = _Header(
-        version=_choose_version(samples, entries),
+        version=FORMAT_VERSION,
         members=dict(samples.members),
         batches=batches,
         as_trained=samples.as_trained,
@@ -239,14 +237,6 @@ def _encode_requests(requests: Sequence[StoredRequest]) -> dict[str, bytes]:
             batches.append(_RowEntries(inputs=writer.add(batch.inputs), outputs=writer.add(batch.outputs)))
         index.append(_RequestEntries(inputs=inputs, results=writer.add(request.results), batches=batches))
     return {_REQUEST_INDEX: _RequestIndex(requests=index).model_dump_json().encode(), **writer.entries}
-
-
-def _choose_version(samples: Samples, entries: Mapping[str, bytes]) -> int:
-    size = sum(len(content) + _ENTRY_OVERHEAD_BYTES for content in entries.values())
-    has_large_requests = bool(samples.requests) and size > MAX_BYTES
-    if has_large_requests or not samples.batches:
-        return 3
-    return 2 if any(batch.full_shapes for batch in samples.batches) else 1
 
 
 def _encode_array(values: NDArray[Any]) -> bytes:

@@ -5,7 +5,7 @@ it likes, because the bounds are confidence sequences: they hold at all sample s
 methods related to the law of the iterated logarithm", 1970).
 
 The results are judged by `config.differences`. Agreeing rows are counted instead if the user has set a limit for them,
-and if there are no differences: for outputs such as masks, for one repeated record, and from a runtime before 0.8.0.
+and if there are no differences: for outputs such as masks, and for one repeated record.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ def _parse_json_example(text: Value) -> object:
 def list_configuration_examples(spec: TensorSpec, config: RuntimeConfig) -> list[str]:
     """Return an input's `examples` for the model configuration, or synthetic values if they are marked private.
 
-    Without `publicExamples`, the list is complete, because `bench URL` and other clients of earlier releases read it.
+    Without `publicExamples`, the list is complete, because `bench URL` reads it.
     """
     is_private = spec.public_examples is False
     if not (is_private and spec.examples):

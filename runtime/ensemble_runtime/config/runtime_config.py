@@ -132,7 +132,9 @@ class Shard(Schema):
     predictions: Predictions | None = Field(
         None, description="The head's `combination.predictions`, for outputs with a `kind` and members with `classes`."
     )
-    passes_non_finite: bool | None = optional("NaN and infinity are values for the head's function, not failures.")
+    passes_non_finite: bool = Field(
+        False, description="NaN and infinity are values for the head's function, not failures."
+    )
 
 
 class Listen(Schema):

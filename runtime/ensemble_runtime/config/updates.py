@@ -87,7 +87,7 @@ class Version(Schema):
     timeout_ms: float
     member_timeout_ms: float | None = None
     verification: Verification | None = optional("The samples that the models of this version must reproduce.")
-    fitted: FittedFields | None = optional("Default: those of the configuration. Release 0.6.0 rejects this field.")
+    fitted: FittedFields | None = optional("Default: those of the configuration.")
 
     @classmethod
     def of(cls, config: RuntimeConfig, id: str) -> Self:

@@ -14,7 +14,7 @@ MEMBER_SHIFT, CODE_MASK = 16, 0xFFFF
 ARRIVED, RAISED, BAD_SHAPE, NOT_FINITE, DIED, SKIPPED, UNREACHABLE, BAD_VALUE = range(1, 9)
 REASONS = {
     0: "did not answer in time",
-    # Readers take the first text that a reason starts with, so a head of an earlier release reads this as RAISED.
+    # Readers take the first text that a reason starts with, so this one precedes RAISED.
     BAD_VALUE: "raised an error on an input value",
     RAISED: "raised an error",
     BAD_SHAPE: "returned a wrong shape",

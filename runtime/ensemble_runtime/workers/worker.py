@@ -416,7 +416,7 @@ class Worker:
     def _can_pass_non_finite(self) -> bool:
         config = self._arena.config  # an update in place may have added or removed a quorum
         if config.shard is not None:
-            return bool(config.shard.passes_non_finite)
+            return config.shard.passes_non_finite
         return can_pass_non_finite(config)
 
     def _set_error(self, message: str) -> None:

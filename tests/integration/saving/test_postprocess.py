@@ -17,7 +17,6 @@ from sklearn.linear_model import LinearRegression, LogisticRegression, Ridge
 from typer.testing import CliRunner
 
 import ensemblectl
-from ensemble_operator.api.runtime_releases import list_newer_fields
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.cli.main import app
 from ensemblectl.manifest_file import read_manifest
@@ -153,10 +152,6 @@ def test_soft_vote_of_networks_keeps_a_quorum_and_a_shadow():
         windows = torch.tensor(make_windows(record), dtype=torch.float32)
         mean = np.mean([softmax(nets[name](windows).numpy()) for name in ("a", "b")], axis=0)
         np.testing.assert_allclose(served, mean.max(axis=0), atol=1e-4)
-
-
-def test_previous_runtime_is_too_old():
-    assert "transforms.options.postprocess" in list_newer_fields(read_manifest(save_prices()).ensemble.spec, 6)
 
 
 @pytest.mark.parametrize(

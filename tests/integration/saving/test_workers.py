@@ -214,12 +214,11 @@ def test_engine_with_threads_computes_in_forked_workers(tmp_path):
         assert 'engine="onnx.cpu.openvino"' in requests.get(f"{url}/metrics", timeout=60).text
 
 
-@pytest.mark.parametrize(("release", "is_in_place"), [(8, False), (9, True)])
-def test_only_a_runtime_that_can_run_in_place_gets_such_a_plan(tmp_path, release, is_in_place):
+def test_saved_function_gets_a_plan_that_runs_in_place(tmp_path):
     model, predict = make_service()
     manifest = save(tmp_path, {"m": model}, predict, [{"x": 0.5}, {"x": 1.5}])
     prepared = prepare_planning(manifest, (), quick=True, shows_plan=False)
 
     spec = prepared.ensemble.spec
-    problem = build_problem(spec, prepared.digests, prepared.devices, prepared.profiles, runtime_release=release)
-    assert find_best_plans(problem)[0].is_in_place is is_in_place
+    problem = build_problem(spec, prepared.digests, prepared.devices, prepared.profiles)
+    assert find_best_plans(problem)[0].is_in_place

@@ -89,7 +89,6 @@ def test_cascade_is_explained_with_stage_ratios_from_pods(capsys: pytest.Capture
     assert "1 gateway can read about 30,000 rows/s; set serving.gateways to 3" in capsys.readouterr().out
 
 
-BLOCKED = {"type": "Progressing", "status": "False", "reason": "UpgradeBlocked", "message": "no spare device"}
 SKIPPED = {"reason": "GpusSkipped", "message": "it runs on CPU", "remedy": "set kinds: [CPU]"}
 EXPIRED = {"spec": {"holderIdentity": "operator-0", "renewTime": "2020-01-01T00:00:00.000000Z"}}
 
@@ -100,7 +99,6 @@ EXPIRED = {"spec": {"holderIdentity": "operator-0", "renewTime": "2020-01-01T00:
         pytest.param({"observedGeneration": None}, (), "check that the operator runs", id="never observed"),
         pytest.param({}, (EXPIRED,), "check that the operator runs", id="the operator has stopped"),
         pytest.param({"problems": [SKIPPED]}, (), "set kinds: [CPU]", id="a problem without a condition"),
-        pytest.param({"conditions": [BLOCKED]}, (), "free devices", id="an older operator"),
     ],
 )
 def test_problem_gets_its_remedy_and_no_all_clear(capsys, status, leases, remedy) -> None:

@@ -124,16 +124,6 @@ def test_large_output_is_stored_as_a_subset(path):
     assert stored.full_shapes == {"mask": (3, 200, 200)}
     np.testing.assert_array_equal(stored.outputs["a"]["mask"], take_subset(mask))
     assert stored.outputs["a"]["score"].shape == (2, 5)
-    assert read_header(path)["version"] == 2
-
-
-def test_file_without_subsets_keeps_the_first_version(path):
-    write_samples(path, make_samples(np.ones((2, 3))))
-
-    header = read_header(path)
-
-    assert header["version"] == 1
-    assert header["batches"][0].keys() == {"inputs", "outputs"}
 
 
 def test_subset_of_another_size_is_rejected(path):
@@ -163,7 +153,7 @@ def add_requests(path, width=3):
     return provenance
 
 
-def test_requests_keep_the_version_that_earlier_runtimes_read(path):
+def test_first_requests_are_read_with_their_provenance(path):
     provenance = add_requests(path)
 
     samples = read_samples(path, max_requests=2)
@@ -171,7 +161,6 @@ def test_requests_keep_the_version_that_earlier_runtimes_read(path):
     assert [request.results["label"].tolist() for request in samples.requests] == [["né".encode()]] * 2
     assert samples.requests[0].list_row_items() == [0, 0]
     assert samples.provenance == provenance
-    assert read_header(path)["version"] == 1
 
 
 def test_large_requests_have_a_version_and_a_limit_of_their_own(path, monkeypatch):

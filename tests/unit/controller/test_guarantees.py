@@ -165,12 +165,10 @@ class OnCall(RuleBasedStateMachine):
             self.cluster.run_round()
         self.cluster.restart_operator()
 
-    @rule(tag=st.sampled_from([BROKEN_TAG, "2", "1"]), is_automatic=st.booleans(), is_unrecorded=st.booleans())
-    def change_default_image(self, tag, is_automatic, is_unrecorded):
+    @rule(tag=st.sampled_from([BROKEN_TAG, "2", "1"]), is_automatic=st.booleans())
+    def change_default_image(self, tag, is_automatic):
         """Guarantee 6: a new default image alone replaces no pod."""
         is_settled = self.is_settled()
-        if is_unrecorded and is_settled:
-            self.cluster.forget_runtimes()
         before = {pod["metadata"]["uid"] for pod in self.cluster.list_pods(WEB)}
         self.cluster.upgrade_operator(tag, upgrade_runtimes=is_automatic)
         if is_settled and not is_automatic and RIVAL not in self.cluster.quotas:

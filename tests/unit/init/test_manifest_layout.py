@@ -13,7 +13,6 @@ from ruamel.yaml import YAML
 
 from ensemble_operator.api.document import MAX_BYTES, documents
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.api.runtime_releases import UNRECORDED_RELEASE, list_newer_fields
 from ensemble_operator.manifests.revision import hash_desired_spec
 from ensemble_runtime.config import Datatype, ModelFormat, Precision, Predictions, Rule
 from ensemblectl.init.manifest import MemberEntry, render_manifest, render_spec
@@ -143,7 +142,6 @@ def test_examples_stay_private_in_every_generated_manifest() -> None:
     for written in (text, imported, push(text)):
         spec = load_manifest(written, folder="/").ensemble.spec
         assert spec.inputs[0].public_examples is False
-        assert list_newer_fields(spec, UNRECORDED_RELEASE) == ["inputs.publicExamples"]
 
 
 def test_edits_keep_the_layout() -> None:

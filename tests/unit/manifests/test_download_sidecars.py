@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 
 import pytest
 
@@ -44,15 +43,12 @@ def test_each_secret_has_a_sidecar_that_can_write_only_the_cache():
 @pytest.mark.parametrize(
     ("options", "count"),
     [
-        ({"settings": replace(SETTINGS, runtime_release=4)}, 0),
         ({"rollout": {"inPlace": False}}, 0),
         ({"rollout": {"strategy": "Recreate"}}, 0),
-        (PINNED, 0),
-        (PINNED | {"rollout": {"inPlace": True}}, 2),
-        (PINNED | {"model": {"trainedWith": ["scikit-learn==1.5.2"]}}, 2),
+        (PINNED, 2),
     ],
 )
-def test_sidecars_need_in_place_updates_and_a_runtime_that_has_them(options, count):
+def test_sidecars_need_in_place_updates(options, count):
     assert len(list_sidecars(build_pod(**options))) == count
 
 
@@ -60,7 +56,7 @@ def test_sidecars_need_in_place_updates_and_a_runtime_that_has_them(options, cou
 def test_pickled_transform_gets_sidecars_only_on_request(rollout, expected):
     spec = make_ensemble(models={"one": {"uri": "s3://b/one", "secretName": "first"}}, rollout=rollout).spec
     spec = spec.model_copy(update={"transforms": (TransformSpec(type="AutoGluon", allow_pickle=True),)})
-    assert select_download_secrets(spec, SETTINGS.runtime_release) == expected
+    assert select_download_secrets(spec) == expected
 
 
 @pytest.mark.parametrize(("cores", "in_place", "fits"), [("1", None, False), ("1100m", None, True), ("1", False, True)])

@@ -147,7 +147,6 @@ def test_only_unmeasured_parts_are_requested(stored: Profile, fields: dict[str, 
 
     assert [request.needs_layers for request in requests] == needs_layers
     assert all(request.known == stored.points and not request.batch_sizes for request in requests)
-    assert not add_missing_parts(*arguments, runtime_release=7), "an upgrade of the operator changes no profile"
 
 
 def test_partition_disables_fusion() -> None:

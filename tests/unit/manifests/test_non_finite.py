@@ -1,7 +1,5 @@
 """A shard passes NaN and infinity on exactly if its head would."""
 
-from dataclasses import replace
-
 import pytest
 
 from ensemble_operator.manifests.replica import build_replica_objects
@@ -40,8 +38,3 @@ def build_configs(settings=SETTINGS, **spec):
 def test_head_and_shard_decide_alike(spec, expected):
     head, shard = build_configs(**{"transforms": [POSTPROCESS], **spec})
     assert can_pass_non_finite(head) == bool(shard.shard.passes_non_finite) == expected
-
-
-def test_earlier_runtime_does_not_get_the_field():
-    _, shard = build_configs(replace(SETTINGS, runtime_release=8), transforms=[POSTPROCESS])
-    assert shard.shard.passes_non_finite is None

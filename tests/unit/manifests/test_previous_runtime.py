@@ -14,7 +14,12 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, NEWER_FIELDS, list_newer_fields
+from ensemble_operator.api.runtime_releases import (
+    CURRENT_RELEASE,
+    NEWER_FIELDS,
+    OLDEST_SUPPORTED_RELEASE,
+    list_newer_fields,
+)
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.manifests import labels
@@ -24,44 +29,26 @@ from ensemble_operator.manifests.transform_profiling import build_transform_prof
 from ensemble_runtime.config import Partition, RuntimeConfig
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.config.updates import Update
-from support.releases import (
-    PREVIOUS_RELEASE,
-    RELEASE_4,
-    RELEASE_5,
-    RELEASE_6,
-    RELEASE_7,
-    RELEASE_9,
-    ROOT,
-    extract_release,
-)
+from support.releases import PREVIOUS_RELEASE, ROOT, SUPPORTED_RELEASES, extract_release
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 pytestmark = pytest.mark.lengthy
 Body = dict[str, Any]
-COMMITS = {4: RELEASE_4, 5: RELEASE_5, 6: RELEASE_6, 7: RELEASE_7, 8: PREVIOUS_RELEASE, CURRENT_RELEASE - 1: RELEASE_9}
-TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet")
-OPERATOR_FIELDS = {
-    "inPlace",
-    "sharedLayers",
-    "shard.passesNonFinite",
-    "update.current.fitted",
-    "update.candidate.fitted",
-}
+TRANSFORMS = ("Photo", "Python", "AutoGluon", "NnUNet", "Functions")
+OPERATOR_FIELDS: set[str] = set()
 """New fields that come from no manifest, and that the operator sets only for the current runtime."""
-UNSENT_FIELDS = {"update.analysis.ignoredKeys"}
-"""New fields that the operator sends to no pod."""
 ON_CPU = make_plan([cpu("cpu0")], {("cpu0", member): 8 for member in DIGESTS})
 IMAGES = [{"name": "x", "datatype": "FP32", "shape": [3, 32, 32]}]
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+@pytest.fixture(scope="module", params=SUPPORTED_RELEASES)
 def release(request: pytest.FixtureRequest) -> int:
     return request.param
 
 
 @pytest.fixture(scope="module")
 def source(release: int, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return extract_release(COMMITS[release], tmp_path_factory.mktemp("previous"))
+    return extract_release(SUPPORTED_RELEASES[release], tmp_path_factory.mktemp("previous"))
 
 
 def run_python(source: Path, *arguments: str, text: str = "") -> subprocess.CompletedProcess[str]:
@@ -106,7 +93,7 @@ def report(release: int, source: Path) -> Body:
             arguments = [command[1:] for command in commands if command[0] == "ensemble-runtime"]
             update = body["metadata"].get("annotations", {}).get(labels.UPDATE)
             pods.append({"commands": arguments, "files": files, "update": update})
-    request = json.dumps({"release": release, "pods": pods, "transforms": TRANSFORMS})
+    request = json.dumps({"pods": pods, "transforms": TRANSFORMS})
     result = run_python(source, str(ROOT / "tests" / "support" / "previous_runtime.py"), text=request)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
@@ -126,9 +113,14 @@ def list_paths(schema: Body, definitions: Body, path: str) -> Iterator[str]:
             yield from list_paths(part, definitions, path)
 
 
-def test_previous_runtime_accepts_every_command_and_document(release: int, report: Body) -> None:
-    sidecar = ["fetch-updates"] if release > 4 else []
-    assert report["commands"] == ["fetch", *sidecar, "partition", "profile", "profile-transforms", "serve", "upload"]
+def test_every_supported_release_is_tested() -> None:
+    assert list(SUPPORTED_RELEASES) == list(range(OLDEST_SUPPORTED_RELEASE, CURRENT_RELEASE))
+    assert SUPPORTED_RELEASES[CURRENT_RELEASE - 1] == PREVIOUS_RELEASE
+
+
+def test_previous_runtime_accepts_every_command_and_document(report: Body) -> None:
+    expected = ["fetch", "fetch-updates", "partition", "profile", "profile-transforms", "serve", "upload"]
+    assert report["commands"] == expected
 
 
 def test_every_new_field_of_the_runtime_is_declared(release: int, report: Body) -> None:
@@ -143,9 +135,9 @@ def test_every_new_field_of_the_runtime_is_declared(release: int, report: Body) 
             list_paths(previous, previous.get("$defs", {}), root)
         )
 
-    declared = {field for field, first in NEWER_FIELDS.items() if first > release} | OPERATOR_FIELDS | UNSENT_FIELDS
+    declared = {field for field, first in NEWER_FIELDS.items() if first > release} | OPERATOR_FIELDS
     children = tuple(f"{field}{separator}" for field in declared for separator in ".=")
-    assert ("members.model.trainedWith" in added) == (release == 4)
+    assert ("transforms.options.sideEffects" in added) == (release == 9)
     assert {path for path in added - declared if not path.startswith(children)} == set()
 
 
@@ -164,37 +156,36 @@ def test_only_new_engines_need_the_current_runtime(release: int, source: Path, f
         assert bool(list_newer_fields(spec, release)) == (name not in known), name
 
 
-@pytest.mark.parametrize(("interpolation", "is_new"), [("Bicubic", False), ("OpenCVLinear", True)])
-def test_only_the_new_value_of_a_field_needs_the_current_runtime(interpolation: str, is_new: bool) -> None:
-    options = {"pixels": "0-1", "resize": [{"input": "x", "interpolation": interpolation}]}
-    spec = make_ensemble(inputs=IMAGES, transforms=[{"type": "Photo", "options": options}]).spec
+@pytest.mark.parametrize(
+    ("field", "is_used"),
+    [
+        ("serving.modelName", True),
+        ("serving.predictionLog", False),
+        ("transforms.options.resize.interpolation=Bi*", True),
+        ("transforms.options.resize.interpolation=OpenCVLinear", False),
+        ("serving.modelName with transforms", True),
+        ("serving.predictionLog with transforms", False),
+    ],
+)
+def test_only_a_spec_that_uses_a_newer_field_needs_the_current_runtime(
+    monkeypatch: pytest.MonkeyPatch, field: str, is_used: bool
+) -> None:
+    monkeypatch.setitem(NEWER_FIELDS, field, CURRENT_RELEASE)
+    options = {"pixels": "0-1", "resize": [{"input": "x", "interpolation": "Bicubic"}]}
+    transforms = [{"type": "Photo", "options": options}]
+    spec = make_ensemble(inputs=IMAGES, transforms=transforms, serving={"modelName": "stable"}).spec
 
-    assert bool(list_newer_fields(spec, 4)) == is_new
+    assert list_newer_fields(spec, CURRENT_RELEASE - 1) == ([field] if is_used else [])
     assert not list_newer_fields(spec, CURRENT_RELEASE)
 
 
-def test_a_log_needs_the_current_runtime_only_with_transforms() -> None:
-    log = {"serving": {"predictionLog": {"uri": "s3://bucket/log"}}}
-    photos = {"inputs": IMAGES, "transforms": [{"type": "Photo", "options": {"pixels": "0-1"}}]}
-
-    assert not list_newer_fields(make_ensemble(**log).spec, 4)
-    assert not list_newer_fields(make_ensemble(**photos).spec, 4)
-    assert list_newer_fields(make_ensemble(**log, **photos).spec, 4) == ["serving.predictionLog with transforms"]
-
-
-def test_model_name_needs_release_6(release: int) -> None:
-    spec = make_ensemble(serving={"modelName": "stable"}).spec
-
-    assert list_newer_fields(spec, release) == (["serving.modelName"] if release < 6 else [])
-    assert not list_newer_fields(spec, CURRENT_RELEASE)
-
-
-@pytest.mark.parametrize(("command", "cause"), [("serve", "trainedWith"), ("later-command", "later-command")])
-def test_rejection_by_an_old_pinned_image_has_its_own_reason(tmp_path: Path, command: str, cause: str) -> None:
-    source = extract_release(RELEASE_4, tmp_path / "source")
-    ensemble = make_ensemble(models={"one": {"trainedWith": ["python==3.12"]}})
-    config_map, pod = build_replica_objects(ensemble, UID, 0, ON_CPU, DIGESTS, SETTINGS)
-    (tmp_path / "config.json").write_text(config_map["data"]["config.json"])
+@pytest.mark.parametrize(("command", "cause"), [("serve", "laterField"), ("later-command", "later-command")])
+def test_rejection_by_an_old_pinned_image_has_its_own_reason(
+    source: Path, tmp_path: Path, command: str, cause: str
+) -> None:
+    config_map, pod = build_replica_objects(make_ensemble(), UID, 0, ON_CPU, DIGESTS, SETTINGS)
+    config = json.loads(config_map["data"]["config.json"]) | {"laterField": 1}
+    (tmp_path / "config.json").write_text(json.dumps(config))
     result = run_python(source, "-m", "ensemble_runtime", command, str(tmp_path / "config.json"))
     end = {"exitCode": result.returncode, "message": result.stderr.replace(str(tmp_path), "/etc/ensemble")}
     pod["metadata"] |= {"uid": "u", "creationTimestamp": "2026-01-01T00:00:00Z"}

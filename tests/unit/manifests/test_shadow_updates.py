@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.api.runtime_releases import UNRECORDED_RELEASE, list_newer_fields
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_runtime.config import Listen
 from ensemble_runtime.config.updates import check_in_place
@@ -20,14 +19,6 @@ PLAN = make_plan([cpu("cpu0")], {("cpu0", member): 8 for member in DIGESTS})
 
 def make_stack(*, shadow: bool) -> InferenceEnsemble:
     return make_ensemble(inputs=INPUTS, says={"two": {"shadow": shadow}, "three": {"level": 2}})
-
-
-def test_shadow_needs_the_current_runtime_only_in_a_stack() -> None:
-    previous = UNRECORDED_RELEASE
-
-    assert list_newer_fields(make_stack(shadow=True).spec, previous) == ["members.shadow with inputs.stack"]
-    assert not list_newer_fields(make_stack(shadow=False).spec, previous)
-    assert not list_newer_fields(make_ensemble(says={"two": {"shadow": True}}).spec, previous)
 
 
 def test_member_becomes_a_shadow_in_place() -> None:

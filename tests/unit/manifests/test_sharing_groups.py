@@ -124,14 +124,6 @@ def test_update_in_place_needs_memory_for_the_leader_and_the_new_file():
     assert 2 * shared == separate > 0
 
 
-def test_earlier_runtime_gets_no_sharing_group():
-    plan = plan_with(list(map(make_profile, ALL)), runtime_release=5)
-    assert not plan.problem.folded
-    assert "sharedLayers" not in build_local_config(make_ensemble(), DIGESTS, plan, Listen()).model_dump_json(
-        by_alias=True
-    )
-
-
 def test_runtime_rejects_a_group_of_different_precisions():
     plan = plan_with(list(map(make_profile, ALL)))
     document = build_local_config(make_ensemble(), DIGESTS, plan, Listen()).model_dump()

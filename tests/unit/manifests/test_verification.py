@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
-
-import pytest
 
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_pod_configs, build_replica_objects
@@ -87,26 +84,21 @@ def make_saved_ensemble():
     return make_ensemble(transforms=[transform], verification=verification)
 
 
-@pytest.mark.parametrize(("release", "gets_samples"), [(6, False), (7, True)])
-def test_saved_functions_are_profiled_on_the_samples_if_the_runtime_can(release, gets_samples):
-    settings = replace(SETTINGS, runtime_release=release)
+def test_saved_functions_are_profiled_on_the_samples():
+    config_map, pod = build_transform_profiling_objects(make_saved_ensemble(), UID, SETTINGS)
 
-    config_map, pod = build_transform_profiling_objects(make_saved_ensemble(), UID, settings)
-
-    assert ("verification" in json.loads(config_map["data"]["request.json"])) == gets_samples
-    assert ('"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))) == gets_samples
+    assert "verification" in json.loads(config_map["data"]["request.json"])
+    assert '"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))
 
 
-@pytest.mark.parametrize(("release", "gets_samples"), [(6, False), (7, True)])
-def test_members_are_profiled_on_the_samples_if_the_runtime_can(release, gets_samples):
-    settings = replace(SETTINGS, runtime_release=release)
+def test_members_are_profiled_on_the_samples():
     ensemble = make_saved_ensemble()
 
-    config_map, pod = build_profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0", "a"), settings)
+    config_map, pod = build_profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0", "a"), SETTINGS)
 
     request = ProfileRequest.model_validate_json(config_map["data"]["request.json"])
-    assert (request.verification is not None) == gets_samples
-    assert ('"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))) == gets_samples
+    assert request.verification is not None
+    assert '"secretRef": {"name": "samples"}' in json.dumps(pod["spec"].get("initContainers"))
     assert "secretRef" not in json.dumps(pod["spec"]["containers"])
 
 

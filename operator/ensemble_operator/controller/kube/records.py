@@ -46,6 +46,7 @@ from ensemble_operator.manifests.revision import (
     SERVED_ANNOTATION,
     SPEC_REVISION_LABEL,
     STATE_ANNOTATION,
+    UNRECORDED_RUNTIME,
     WARM_NODES_ANNOTATION,
     PodRevision,
     RolloutFailure,
@@ -280,9 +281,9 @@ class ManagedPod:
         return self.labels.get(COMPONENT) == labels.PROFILER
 
     @property
-    def runtime(self) -> Runtime | None:
-        """The runtime that it was built for, or None if an earlier release created it."""
-        return _parse_runtime(self.annotations.get(RUNTIME_ANNOTATION))
+    def runtime(self) -> Runtime:
+        """The runtime that it was built for. Its annotation decides, because admission may rewrite images."""
+        return _parse_runtime(self.annotations.get(RUNTIME_ANNOTATION)) or UNRECORDED_RUNTIME
 
     @property
     def replica(self) -> int:

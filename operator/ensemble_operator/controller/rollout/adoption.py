@@ -18,7 +18,7 @@ class AdoptedPod:
     replica: int
     pod_revision: PodRevision
     spec_revision: SpecRevision
-    """The spec revision that it was planned for. Empty for pods of older releases."""
+    """The spec revision that it was planned for."""
     plan: str
     created: str
     serving: bool
@@ -36,8 +36,6 @@ class AdoptedPod:
     """For a cascade's head pod, the stage ratios that it was planned with."""
     uid: str
     gated: bool
-    movable: bool
-    """Whether it has the annotation that allows consolidation."""
     version: VersionId
     """The version that it is to serve. It differs from `pod_revision` after an in-place update."""
     is_updatable: bool
@@ -47,7 +45,6 @@ class AdoptedPod:
     """The files that its sidecars download, each with its Secret."""
     cannot_pull: bool = False
     is_head: bool = True
-    can_replace_fitted_fields: bool = False
 
     @property
     def is_available(self) -> bool:
@@ -76,12 +73,10 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             reached=labels.parse_stage_ratios(pod.annotations),
             uid=pod.uid,
             gated=is_gated(pod),
-            movable=labels.MOVABLE in pod.annotations,
             version=VersionId(pod.annotations.get(labels.VERSION, pod.revision).partition(".")[0]),
             is_updatable=labels.UPDATE in pod.annotations,
             download_secrets=labels.parse_download_secrets(pod.annotations),
             cannot_pull=pod.cannot_pull,
-            can_replace_fitted_fields=labels.FITTED in pod.annotations,
             is_head=pod.is_head,
             transform=labels.parse_transform_cores(pod.annotations),
         )

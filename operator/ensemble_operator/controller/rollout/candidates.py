@@ -20,7 +20,6 @@ from ensemble_operator.manifests.revision import (
     check_fixed_fields,
     hash_version,
 )
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.updates import (
     has_new_transform_files,
     list_fitted_files,
@@ -68,11 +67,7 @@ def begin_rollout(
     if analysis is not None and (state.is_revert or _has_served(desired, list_served())):
         analysis = None
         state = state.update(is_revert=True)
-    obstacle = (
-        _check_specs(good, spec, desired.digests)
-        or _check_runtime(good, spec, pods, is_analyzed=analysis is not None)
-        or _check_pods(good, desired, pods)
-    )
+    obstacle = _check_specs(good, spec, desired.digests) or _check_pods(good, desired, pods)
     # A revert must be stored as one before it proceeds, because that overwrites the evidence that it has served.
     if obstacle is not None and analysis is None and state.phase is None and not state.is_revert:
         return state.update(method=spec.rollout.strategy.value, phase=RolloutPhase.REPLACING, reason=obstacle)
@@ -140,21 +135,6 @@ def _check_fitted_files(running: EnsembleSpec, desired: EnsembleSpec) -> str | N
         claims = set(list_claims([source])) - set(list_ensemble_claims(running))
         if claims:
             return f"{key} is on claim {min(claims)}, which the pods do not mount"
-    return None
-
-
-def _check_runtime(
-    good: ServedSpec, spec: EnsembleSpec, pods: Sequence[AdoptedPod], *, is_analyzed: bool
-) -> str | None:
-    """Return why a pod of an earlier release would apply only a part of the change, or analyze it wrongly."""
-    running = _list_running_pods(good, pods)
-    if all(pod.can_replace_fitted_fields for pod in running):
-        return None
-    for name in ("transforms", "inputs", "explanation"):
-        if getattr(good.spec, name) != getattr(spec, name):
-            return f"the pods have an earlier runtime, which cannot change spec.{name} in place"
-    if is_analyzed and not rule_traits(spec.combination.rule).combines:
-        return "the pods have an earlier runtime, which cannot compare the results of transforms"
     return None
 
 

@@ -182,8 +182,6 @@ def compute_changes(
         record, renderable, decision, existing.pods, existing.reports, existing.spec_revisions, now
     )
     history = update.history or changes.history
-    if runtimes is not None:
-        history = runtimes.add_adoption(owner, history)
     if decision.has_modest_default:
         history = mark_modest_default(history)
     finished_checks = _list_finished_checks(changes, existing)

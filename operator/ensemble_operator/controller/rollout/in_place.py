@@ -53,7 +53,6 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, judge, pool
 from ensemble_runtime.config.analysis import Outcome as AnalysisOutcome
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.updates import InPlaceChange, Update, UpdatePhase, UpdateState, Version, check_in_place
 from ensemble_runtime.errors import EnsembleError
 
@@ -229,7 +228,7 @@ class _UpdateBuilder:
     def _annotate(self, candidate: str = "", analysis: Analysis | None = None) -> dict[str, labels.Labels]:
         """Return the annotations that give the pods the effective version, and offer the ready ones a candidate."""
         version = self.decision.rollout.version or ""
-        if analysis is not None:  # only the verdict needs this field, which a runtime before 0.8.0 rejects
+        if analysis is not None:  # only the operator's verdict needs this field
             analysis = analysis.model_copy(update={"ignored_keys": None})
         without_candidate = self.all_pods
         if candidate:
@@ -254,17 +253,10 @@ class _UpdateBuilder:
         return annotations
 
     def _build_version(self, pod: ManagedPod, config: RuntimeConfig, version_id: str) -> Version:
-        """Return a version for a pod, with its fitted fields only if the pod needs them.
-
-        A user's own image may have an earlier runtime than the pod records. That rejects an update with those fields,
-        and so neither applies half of it, nor analyzes the combined rows of a rule that has none.
-        """
+        """Return a version for a pod. It omits the fitted fields that the pod started with, which can be large."""
         version = Version.of(config, version_id)
-        started_with = pod.annotations.get(labels.FITTED)
-        spec = self.ensemble.spec
-        compares_results = spec.rollout.analysis is not None and not rule_traits(spec.combination.rule).combines
-        is_needed = compares_results or started_with != hash_fitted_fields(version)
-        return version if started_with is not None and is_needed else version.without_fitted_fields()
+        is_unchanged = pod.annotations.get(labels.FITTED) == hash_fitted_fields(version)
+        return version.without_fitted_fields() if is_unchanged else version
 
     def _fits_annotations(self, current: RuntimeConfig, candidate: RuntimeConfig, pod: ManagedPod) -> bool:
         update = Update(
@@ -352,7 +344,7 @@ class _UpdateBuilder:
         """Yield the reasons why a version that a pod was given needs a new pod."""
         for name, report in self.ready.items():
             if report.is_silent:
-                yield f"pod {name} does not report its version: it is unreachable, or has an earlier runtime"
+                yield f"pod {name} is unreachable, or does not report its version"
             elif (report.state.candidate, report.state.phase) == (version, UpdatePhase.FAILED):
                 yield f"pod {name} cannot switch in place: {report.state.reason}"
             elif report.state.phase is UpdatePhase.FAILED and report.state.candidate is None:

@@ -2,38 +2,35 @@
 
 All pods of a pod revision have one runtime, which they and their ControllerRevision record. The runtime enters no hash,
 so a new default replaces no pod. It can change only together with the pod revision, and so always has a rollback.
+
+An unsupported runtime is never given to a new pod revision. Its ready pods are left alone, and a lost one is recreated
+with its image, which may reject today's configuration.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 from pydantic import ValidationError
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE, list_newer_fields
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, list_newer_fields
 from ensemble_operator.controller.decision import RolloutDecision
 from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord
-from ensemble_operator.controller.rollout.history import HistoryUpdate, find_last_good, rebuild_record
-from ensemble_operator.manifests import labels
+from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.manifests.model_volumes import list_sources
-from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.revision import Runtime, dump_versioned_fields, restore_spec
+from ensemble_operator.manifests.revision import UNRECORDED_RUNTIME, Runtime, dump_versioned_fields, restore_spec
 from ensemble_operator.manifests.settings import PodSettings
 
 _PINNED = "pinned"
 """The only variant of a runtime that `spec.placement.image` names."""
-_FIRST_RELEASE = 1
-"""Its runtime rejects the gRPC port, which every configuration has now."""
 
 
 def apply_runtime(settings: PodSettings, runtime: Runtime) -> PodSettings:
     """Return the settings for pods with this runtime. A variant that it lacks has the default image."""
-    if runtime.release == _FIRST_RELEASE:
-        return settings
     images = settings.images | runtime.images
     return replace(
         settings,
@@ -44,11 +41,10 @@ def apply_runtime(settings: PodSettings, runtime: Runtime) -> PodSettings:
     )
 
 
-def has_runtime(pod: ManagedPod, runtime: Runtime) -> bool:
-    """Return whether a pod was built for a runtime. Its annotation decides, because admission may rewrite images."""
-    if pod.runtime is None:
-        return pod.image in runtime.images.values()
-    return pod.runtime == runtime
+def has_unsupported_runtime(history: Iterable[SpecRevisionRecord]) -> bool:
+    """Return whether the last good revision has a runtime that this operator no longer supports."""
+    good = find_last_good(history)
+    return good is not None and not (good.runtime or UNRECORDED_RUNTIME).is_supported
 
 
 def list_unsupported_fields(spec: EnsembleSpec, served: EnsembleSpec, release: int) -> list[str]:
@@ -76,20 +72,8 @@ class RuntimeSelector:
 
     @cached_property
     def served(self) -> Runtime | None:
-        """The runtime of that revision, if it is known."""
-        if self.good is None:
-            return None
-        recorded = self.good.runtime
-        pods = [pod for pod in self.pods if pod.revision == self.good.pod_revision]
-        needs_adoption = recorded is None
-        if recorded is not None and not any(has_runtime(pod, recorded) for pod in pods):
-            # After a downgrade, an earlier operator may have replaced the pods without updating the record.
-            needs_adoption = any(pod.ready for pod in pods)
-        if not needs_adoption or self._good_spec is None:
-            return recorded
-        if pods or self._good_spec.placement.image is not None:
-            return self._adopt(self._good_spec, pods)
-        return None
+        """The runtime of that revision."""
+        return None if self.good is None else self.good.runtime or UNRECORDED_RUNTIME
 
     @cached_property
     def effective(self) -> Runtime:
@@ -103,8 +87,8 @@ class RuntimeSelector:
             if pod.revision == pod_revision and not has_stopped:
                 pods.append(pod)
         if pods:
-            return self._adopt(self.spec, pods)
-        if self.rollout.effective_spec is not None and self.served is not None:
+            return min(pods, key=lambda pod: (not pod.ready, pod.created, pod.uid)).runtime
+        if self.rollout.effective_spec is not None and self.served is not None and self.served.is_supported:
             return self.served  # a restart of the last good spec has nothing to roll back to
         return self._select_for_new_pods(self.spec)
 
@@ -113,16 +97,6 @@ class RuntimeSelector:
         """The runtime that the desired spec gets, unless that was rolled back."""
         pending = self.rollout.pending
         return self.effective if pending is None else self._select_for_new_pods(pending.spec)
-
-    def add_adoption(self, owner: Owner, update: HistoryUpdate) -> HistoryUpdate:
-        """Return the update with a write that records the runtime of the last good revision, if that lacks it."""
-        good = self.good
-        if good is None or good.runtime == self.served:
-            return update
-        is_written = any(body["metadata"]["name"] == good.name for body in update.write)
-        if is_written or good in update.delete:
-            return update
-        return replace(update, write=(*update.write, rebuild_record(owner, replace(good, runtime=self.served))))
 
     @cached_property
     def _good_spec(self) -> EnsembleSpec | None:
@@ -140,7 +114,9 @@ class RuntimeSelector:
         latest = Runtime(release=CURRENT_RELEASE, images={_PINNED: pinned} if pinned else self.settings.images)
         served = self.served
         before = self._good_spec
-        if served is None or before is None or list_unsupported_fields(spec, before, served.release):
+        if served is None or before is None:
+            return latest
+        if not served.is_supported or list_unsupported_fields(spec, before, served.release):
             return latest
         is_retrained = not _collect_training_versions(spec) <= _collect_training_versions(before)
         if pinned == before.placement.image and not is_retrained and not self._is_restarted(spec, before):
@@ -149,8 +125,9 @@ class RuntimeSelector:
         if served.images == latest.images:
             return served
         for stored in self.history:
-            if stored.served and stored.runtime and stored.runtime.images == latest.images:
-                return stored.runtime
+            runtime = stored.runtime
+            if stored.served and runtime and runtime.is_supported and runtime.images == latest.images:
+                return runtime
         return latest
 
     def _is_restarted(self, spec: EnsembleSpec, before: EnsembleSpec) -> bool:
@@ -168,43 +145,9 @@ class RuntimeSelector:
                 return False
         return True
 
-    def _adopt(self, spec: EnsembleSpec, pods: Sequence[ManagedPod]) -> Runtime:
-        """Return the runtime of existing pods. If they differ, ready pods count first, and then older ones."""
-        pods = sorted(pods, key=lambda pod: (not pod.ready, pod.created, pod.uid))
-        if pods and pods[0].runtime is not None:
-            return pods[0].runtime
-        if spec.placement.image is not None:
-            return Runtime(release=UNRECORDED_RELEASE, images={_PINNED: spec.placement.image})
-        running: dict[str, str] = {}
-        for pod in pods:
-            running.setdefault(self.settings.select_variant(spec, pod.devices), pod.image)
-        release = _FIRST_RELEASE if any(map(_is_from_first_release, pods)) else UNRECORDED_RELEASE
-        return Runtime(release=release, images=_complete_variants(running, self.settings.images))
-
-
-def _is_from_first_release(pod: ManagedPod) -> bool:
-    return pod.is_head and "grpc" not in pod.ports and labels.UPDATE not in pod.annotations
-
 
 def _collect_training_versions(spec: EnsembleSpec) -> set[str]:
     pins: set[str] = set()
     for source in list_sources(spec):
         pins.update(source.trained_with or ())
     return pins
-
-
-def _complete_variants(running: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, str]:
-    """Add the variants that no pod runs, which a replica needs when it moves between CPUs and GPUs.
-
-    Where the names of the default images differ only in their variant, those of the earlier images did too.
-    """
-    known_variant, known_image = next(iter(running.items()))
-    suffix = f"-{known_variant}"
-    default_stem = defaults[known_variant].removesuffix(suffix)
-    images = dict(defaults)
-    for variant, default in defaults.items():
-        if default == defaults[known_variant]:
-            images[variant] = known_image
-        elif default == f"{default_stem}-{variant}" and known_image.endswith(suffix):
-            images[variant] = f"{known_image.removesuffix(suffix)}-{variant}"
-    return images | dict(running)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, OLDEST_SUPPORTED_VERSION
 from ensemble_operator.api.signature import list_breaking_changes
 from ensemble_operator.api.status import PROMOTE, UNDECIDED_PHASES
 from ensemble_operator.controller.decision import Candidate, NodeFault, PendingSpec, Rollback, RolloutDecision
@@ -17,9 +17,10 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisi
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.candidates import ServedSpec, begin_rollout
 from ensemble_operator.controller.rollout.history import find_failed_record, find_last_good, find_valid_record
-from ensemble_operator.controller.rollout.runtimes import list_unsupported_fields
+from ensemble_operator.controller.rollout.runtimes import has_unsupported_runtime, list_unsupported_fields
 from ensemble_operator.manifests.objects import hash_json
 from ensemble_operator.manifests.revision import (
+    UNRECORDED_RUNTIME,
     PodRevision,
     RolloutFailure,
     RolloutId,
@@ -180,12 +181,30 @@ class VersionSelector:
         stored = None if image is None else find_last_good(self.history)
         if stored is None or (hashes is not None and hashes.spec_revision == stored.spec_revision):
             return None
-        release = UNRECORDED_RELEASE if stored.runtime is None else stored.runtime.release
+        release = (stored.runtime or UNRECORDED_RUNTIME).release
         good = self._restore(stored, spec) if release < CURRENT_RELEASE else None
         if good is None or good.spec.placement.image != image:
             return None
         fields = list_unsupported_fields(spec, good.spec, release)
         return f"spec.{fields[0]}: needs a newer runtime than the one in {image}" if fields else None
+
+    def check_runtime_support(self, selection: Selection) -> str | None:
+        """Return why the selection cannot be applied, if it would keep a runtime that is no longer supported."""
+        stored = find_last_good(self.history)
+        if stored is None or not has_unsupported_runtime(self.history):
+            return None
+        has_other_pods = any(pod.serving and pod.pod_revision != stored.pod_revision for pod in self.pods)
+        is_rolling_back = selection.rollout.rollback is not None and has_other_pods
+        if is_rolling_back or selection.spec.mode is Mode.PLAN_ONLY:
+            return None
+
+        # New pods get the default image, unless the spec names its own.
+        image = selection.spec.placement.image
+        keeps_image = image is not None and image == json.loads(stored.content).get("placement", {}).get("image")
+        keeps_pods = selection.rollout.pod_revision == stored.pod_revision
+        if keeps_image or keeps_pods:
+            return f"the runtime is older than {OLDEST_SUPPORTED_VERSION}, so its pods keep serving but get no edits"
+        return None
 
     def _roll_back(
         self, spec: EnsembleSpec, digests: Mapping[str, str], spec_revision: SpecRevision
@@ -227,7 +246,7 @@ class VersionSelector:
 
     def _offer_candidate(self, candidate: Candidate, good: ServedSpec) -> Selection:
         """Keep the last good spec serving beside a candidate. A restart does not wait for the analysis."""
-        # A stored candidate has been through this, unless an earlier release stored it. An upgrade restarts nothing.
+        # A stored candidate has been through this.
         is_new = candidate.state.phase is None
         is_restarted = candidate.spec.restarted_at not in (None, good.spec.restarted_at)
         if is_new and is_restarted and candidate.analysis is not None:

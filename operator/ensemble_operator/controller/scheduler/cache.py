@@ -412,14 +412,11 @@ class SchedulerCache:
         self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable, *, is_fallback: bool
     ) -> Problem:
         """Return the planning problem for these device types. Unchanged inputs return the same object."""
-        release = demand.runtime_release
-        inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached, release)
+        inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
         memory = self.ensembles[demand.record.uid]
         if is_fallback not in memory.problems or memory.problems[is_fallback].inputs != inputs:
             spec = with_stage_ratios(demand.spec, demand.reached)
-            problem = build_problem(
-                spec, demand.digests, devices, table, pairs=True, folds=True, runtime_release=release
-            )
+            problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
             memory.problems[is_fallback] = _Cached(inputs, problem)
             memory.host_memory.clear()
         return memory.problems[is_fallback].result
@@ -432,7 +429,7 @@ class SchedulerCache:
             known.clear()
         if key not in known:
             # The requests depend on the image's variant, but not on its name.
-            settings = PodSettings("onnx", "full", drivers=self._drivers, runtime_release=demand.runtime_release)
+            settings = PodSettings("onnx", "full", drivers=self._drivers)
             metadata = EnsembleMetadata.model_construct(name=record.name, namespace=record.namespace)
             ensemble = InferenceEnsemble.model_construct(
                 api_version="ensembles.dev/v1alpha1", kind="InferenceEnsemble", metadata=metadata, spec=demand.spec

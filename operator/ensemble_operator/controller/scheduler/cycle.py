@@ -15,6 +15,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.remedies import UPGRADE_REMEDY
 from ensemble_operator.api.rollout import Mode
 from ensemble_operator.controller.decision import (
     Blocker,
@@ -38,6 +39,7 @@ from ensemble_operator.controller.decision import (
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.history import find_last_good
+from ensemble_operator.controller.rollout.runtimes import has_unsupported_runtime
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.rollout.versions import Selection, SpecHashes, VersionSelector
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
@@ -54,7 +56,6 @@ from ensemble_operator.controller.scheduler.avoidance import (
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.controller.scheduler.demand import (
     Demand,
-    add_legacy_problem,
     allocate_rolling,
     build_constraints,
     build_request,
@@ -63,7 +64,6 @@ from ensemble_operator.controller.scheduler.demand import (
     find_held_devices,
     find_movable_replicas,
     find_replicas_with_predecessor,
-    find_runtime_release,
     find_scheduled_replicas,
     find_stage_ratios,
     find_stranded_replicas,
@@ -286,6 +286,8 @@ class _SchedulingCycle:
         if blocker := _check_against_served(selector, spec, hashes):
             return Draft(Decision()).block(blocker.reason, blocker.message)
         selection = selector.select(spec, digests, hashes)
+        if problem := selector.check_runtime_support(selection):
+            return _block_for_old_runtime(selection, problem)
         selection = selector.defer_until_woken(selection, self._cluster.node_faults.get(record.uid, {}).values())
 
         # 3. Find its devices and profiles.
@@ -342,7 +344,10 @@ class _SchedulingCycle:
                 return None
             draft, context = self._survey(record, selection, Outcome.FALL_BACK)
             demand = self._build_demand(context, selection, is_fallback=True)
-            demand, others = leave_other_versions(demand, pods, selection.rollout.pod_revision)
+            # The plans of an unsupported runtime may differ from today's, so its pods are left alone too.
+            is_supported = not has_unsupported_runtime(self._cluster.spec_revisions.get(record.uid, ()))
+            planned_revision = selection.rollout.pod_revision if is_supported else None
+            demand, others = leave_other_versions(demand, pods, planned_revision)
             draft = self._request_devices(draft, context, demand)
         except Exception:
             logger.exception("unexpected error", extra={"ensemble": f"{record.namespace}/{record.name}"})
@@ -392,9 +397,8 @@ class _SchedulingCycle:
         missing += find_missing_transform_profile(spec, table, self._cluster, namespace)
         background: tuple[MissingProfile, ...] = ()
         if rollout.pod_revision is not None and not spec.devices.simulated:
-            release = find_runtime_release(self._cluster.spec_revisions.get(record.uid, ()), rollout.pod_revision)
             background = find_incomplete_profiles(
-                spec, rollout.digests, offer.kinds, extensible, self._cluster, namespace, release
+                spec, rollout.digests, offer.kinds, extensible, self._cluster, namespace
             )
         decision = Decision(
             outcome,
@@ -460,7 +464,6 @@ class _SchedulingCycle:
             return draft.wait(*explain_no_devices(context.constraints, self._capacity))
         try:
             problem = self._cache.get_problem(demand, kinds, context.table, is_fallback=is_fallback)
-            demand = add_legacy_problem(demand, kinds, context.table)
         except EnsembleError as error:
             return draft.block_for_capacity(context.describe_error(error))
         if demand.spec.transforms and problem.transform is None:  # it has their cost and the digests of their files
@@ -595,7 +598,6 @@ class _SchedulingCycle:
             live_pods=self._index_live_pods(serving),
             ready_pods=demand.ready_pods,
             pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
-            legacy_problem=demand.legacy_problem,
         )
         problem = assign_transform_cores(demand, problem, max_devices, self._inventory.nodes, pods)
         movable = find_movable_replicas(spec, pods, self._capacity.nodes)
@@ -696,7 +698,6 @@ class _SchedulingCycle:
             warm_nodes=memory.update_warm_nodes(pods, history),
             slow=find_slow_replicas(held, pods, faults),
             injected=self._pods.injected[record.namespace],
-            runtime_release=find_runtime_release(history, pod_revision),
             reached=reached,
             ratios_drifted=ratios_drifted,
             no_surge=no_surge,
@@ -942,6 +943,13 @@ def _check_against_served(selector: VersionSelector, spec: EnsembleSpec, hashes:
         message = f"spec: {change}, which would break clients of the endpoint and needs another ensemble"
         return Blocker(BlockReason.INVALID, message)
     return None
+
+
+def _block_for_old_runtime(selection: Selection, problem: str) -> Draft:
+    """Return a draft whose fallback keeps the pods as they are. It reports a rollback, but offers no candidate."""
+    draft = Draft(Decision(), None if selection.rollout.rollback is None else selection)
+    is_pinned = selection.spec.placement.image is not None
+    return draft.block(BlockReason.OLD_RUNTIME, problem, "" if is_pinned else UPGRADE_REMEDY)
 
 
 def _describe_unknown_digests(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:

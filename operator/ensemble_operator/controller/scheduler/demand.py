@@ -8,11 +8,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count, islice
 
-from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Replan, Strategy
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
 from ensemble_operator.controller.decision import ObjectKey, StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
@@ -41,13 +40,11 @@ from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests.download_sidecar import compute_download_requests, select_download_secrets
 from ensemble_operator.manifests.fusion import has_single_gpu_process
-from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.pod import SAFE_TO_EVICT
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
 from ensemble_operator.planner import Problem, TransformStage
-from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3
@@ -154,10 +151,6 @@ class Demand:
     """See `ClusterState.peak_rates`."""
     vacated: frozenset[Slot] = frozenset()
     """See `DeviceRequest.vacated`."""
-    runtime_release: int = CURRENT_RELEASE
-    """The release of its pods' runtime, on which their sidecars depend."""
-    legacy_problem: Problem | None = None
-    """See `Holdings.legacy_problem`."""
     default_cpu_devices: int = 0
     """See `ReplicaDemand`, also for the next field."""
     can_be_unpinned: bool = False
@@ -203,30 +196,6 @@ def can_replan(spec: EnsembleSpec) -> bool:
     if rollout.strategy is Strategy.RECREATE and spec.devices.sharing is None:
         return False
     return rollout.replan is Replan.WHEN_FREE and rollout.surge_limit(spec.replicas) > 0
-
-
-def find_runtime_release(history: Iterable[SpecRevisionRecord], pod_revision: PodRevision) -> int:
-    """Return the runtime release of a pod revision that has served. Any other may get the current one."""
-    for stored in history:
-        if stored.served and stored.pod_revision == pod_revision:
-            return UNRECORDED_RELEASE if stored.runtime is None else stored.runtime.release
-    return CURRENT_RELEASE
-
-
-def add_legacy_problem(demand: Demand, devices: Sequence[Device], table: ProfileTable) -> Demand:
-    """Let running replicas keep the GPUs of their CPU-only members, so that an upgrade restarts no pod."""
-    spec = demand.spec
-    narrowed = [member for member in spec.members if spec.get_device_kinds(member) != member.device_kinds]
-    cpu_only = {member.name for member in narrowed if member.is_cpu_only}
-    if not any(cpu_only & names for names in demand.accelerated.values()):
-        return demand
-    # Without CPU among the spec's kinds, every member keeps the kinds that it declares.
-    declared = spec.model_copy(update={"devices": DeviceChoice(kinds=(DeviceKind.GPU,))})
-    declared = with_stage_ratios(declared, demand.reached)
-    problem = build_problem(
-        declared, demand.digests, devices, table, pairs=True, folds=True, runtime_release=demand.runtime_release
-    )
-    return replace(demand, legacy_problem=problem)
 
 
 def get_device_limit(spec: EnsembleSpec, problem: Problem, max_devices: int | None) -> int:
@@ -277,7 +246,7 @@ class MovableReplicas:
 
 
 def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes: Mapping[str, Node]) -> MovableReplicas:
-    """Return the replicas whose spec and pods allow a move."""
+    """Return the replicas that are available, and whose spec allows a move."""
     notes, rollout = spec.placement.annotations, spec.rollout
     forbidden = notes.get(SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
     if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
@@ -286,7 +255,7 @@ def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes:
     movable = []
     removable = []
     for pod in pods:
-        if pod.is_available and pod.movable:
+        if pod.is_available:
             movable.append(pod.replica)
             if anywhere or _is_on_removable_nodes(pod, nodes):
                 removable.append(pod.replica)
@@ -367,7 +336,7 @@ def compute_pod_overhead(demand: Demand, transform: TransformStage | None) -> Po
     upload_millis, upload_bytes = compute_uploader_requests(serving)
     writer_bytes = compute_writer_bytes(serving, has_transforms=bool(demand.spec.transforms))
     millis, size = millis + upload_millis, size + upload_bytes + writer_bytes
-    secrets = select_download_secrets(demand.spec, demand.runtime_release)
+    secrets = select_download_secrets(demand.spec)
     download_millis, download_bytes = compute_download_requests(secrets)
     millis += download_millis
     size += download_bytes

@@ -107,8 +107,6 @@ def warm_started(replaced: Replica | None, solve: Solve) -> Solve:
 
 def plan_as_running(request: DeviceRequest, held: Replica, solve: Solve) -> ReplicaPlacement | None:
     """Return the current placement of a replica with all its devices, or None if its plan cannot be recovered."""
-    if (legacy := request.holdings.legacy_problem) is not None:
-        request = replace(request, problem=replace(request.problem, members=legacy.members, folds=legacy.folds))
     if not any(member.pairs for member in request.members):  # cells do not record which members are partitioned
         with suppress(EnsembleError):  # e.g. one of its profiles was deleted
             return plan_on_devices(request, held.devices, held.running, solve, fixed=True)

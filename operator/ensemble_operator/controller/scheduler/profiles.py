@@ -312,7 +312,6 @@ def find_incomplete_profiles(
     known: ProfileTable,
     cluster: ClusterIndex,
     namespace: str,
-    runtime_release: int,
 ) -> tuple[MissingProfile, ...]:
     """Return the profiles whose fusion costs or layers should be measured in the background.
 
@@ -322,7 +321,7 @@ def find_incomplete_profiles(
         return ()
     failures, pods = cluster.profiling_failures.get(namespace, {}), cluster.managed_pods.get(namespace, {})
     found = []
-    for key in add_missing_parts(spec, digests, devices, (), known, runtime_release=runtime_release):
+    for key in add_missing_parts(spec, digests, devices, (), known):
         selected = (member for member in spec.members if digests[member.name] == key.digest)
         member = next(member for member in selected if member.precision == key.precision)
         name = make_profiling_name(key.key, hash_profiling_inputs(spec, member))

@@ -214,8 +214,6 @@ class Holdings:
     ready_pods: tuple[ReadyPod, ...] = ()
     pod_slots: frozenset[Slot] = frozenset()
     """The devices of all its pods, which the namespace's quota already counts."""
-    legacy_problem: Problem | None = None
-    """The problem that recovers the running plans, if an earlier release gave GPUs to CPU-only members."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -376,7 +376,8 @@ def _scaling_status(view: StatusInput, before: Mapping[str, Any] | None) -> Mapp
 def _base_conditions(view: StatusInput) -> list[Condition]:
     decision = view.decision
     if decision.blocker is not None and not decision.is_accepted:
-        invalid = Condition(ConditionType.ACCEPTED, "False", decision.blocker.reason.value, decision.blocker.message)
+        blocker = decision.blocker
+        invalid = Condition(ConditionType.ACCEPTED, "False", blocker.reason.value, blocker.message, blocker.remedy)
         unknown = [
             Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
         ]

@@ -315,7 +315,7 @@ def _has_stopped_merging(stats: dict[str, Any]) -> bool:
 
 
 def _read_engines(cell: dict[str, Any]) -> dict[str, Any]:
-    """Return a cell's engines and verification within the limits of the status. Earlier runtimes report none."""
+    """Return a cell's engines and verification within the limits of the status."""
     fields = {"engines": cell.get("engines"), "demotedEngines": cell.get("demoted_engines")}
     status: dict[str, Any] = {
         key: [str(name)[:_MAX_NAME_LENGTH] for name in x[:MAX_ENGINES]] for key, x in fields.items() if x

@@ -10,7 +10,7 @@ from ensemble_operator.api.status import MAX_IMAGES, RolloutPhase, RuntimeState
 from ensemble_operator.controller.decision import BlockReason, Decision
 from ensemble_operator.controller.kube.records import SpecRevisionRecord
 from ensemble_operator.controller.rollout.diff import Changes
-from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, has_runtime
+from ensemble_operator.controller.rollout.runtimes import RuntimeSelector
 from ensemble_operator.manifests.revision import Runtime
 
 
@@ -33,7 +33,7 @@ def compute_runtime_status(decision: Decision, changes: Changes, *, is_up_to_dat
 def _find_state(runtimes: RuntimeSelector, decision: Decision, changes: Changes) -> RuntimeState:
     if runtimes.spec.placement.image is not None:
         return RuntimeState.PINNED
-    if _is_changing(runtimes, changes):
+    if _is_changing(runtimes, decision, changes):
         return RuntimeState.OUTDATED if _is_stalled(runtimes, decision, changes) else RuntimeState.UPGRADING
     if _is_default(runtimes.effective, runtimes):
         return RuntimeState.CURRENT
@@ -45,6 +45,8 @@ def _find_state(runtimes: RuntimeSelector, decision: Decision, changes: Changes)
 
 def _is_default(runtime: Runtime, runtimes: RuntimeSelector) -> bool:
     """Return whether a runtime has the default images, as far as the ensemble's pods use them."""
+    if not runtime.is_supported:
+        return False
     defaults = runtimes.settings.images
     if runtime.images == defaults:
         return True
@@ -53,18 +55,18 @@ def _is_default(runtime: Runtime, runtimes: RuntimeSelector) -> bool:
     return all(images[variant] == defaults[variant] for variant in used or defaults)
 
 
-def _is_changing(runtimes: RuntimeSelector, changes: Changes) -> bool:
+def _is_changing(runtimes: RuntimeSelector, decision: Decision, changes: Changes) -> bool:
     """Return whether a rollout of another runtime, or its rollback, is unfinished."""
     if runtimes.served not in (None, runtimes.desired):
         return True
     old_pods = [pod for pod in runtimes.pods if pod.revision != runtimes.rollout.pod_revision]
     if changes.stuck:
         old_pods = [pod for pod in old_pods if not pod.deleting]
-    if not all(has_runtime(pod, runtimes.effective) for pod in old_pods):
+    if any(pod.runtime != runtimes.effective for pod in old_pods):
         return True
     failed = _find_failed_record(runtimes)
     has_failed_upgrade = failed is not None and failed.runtime not in (None, runtimes.effective)
-    return has_failed_upgrade and not changes.progress.complete
+    return has_failed_upgrade and not (changes.progress.complete or _awaits_upgrade(decision))
 
 
 def _is_stalled(runtimes: RuntimeSelector, decision: Decision, changes: Changes) -> bool:
@@ -88,10 +90,16 @@ def _find_obstacle(
         return "rollout.strategy is OnDelete; restart the ensemble, and delete its pods"
     failed = _find_failed_record(runtimes)
     if failed is None or runtimes.good is None:
-        return None if is_up_to_date else "it is not up to date; see the condition UpToDate"
+        can_restart = is_up_to_date or _awaits_upgrade(decision)
+        return None if can_restart else "it is not up to date; see the condition UpToDate"
     if _identify_change(failed) != _identify_change(runtimes.good):
         return "a change was rolled back; correct or revert it first"
-    return None if changes.progress.complete else "a rollback is unfinished"
+    return None if changes.progress.complete or _awaits_upgrade(decision) else "a rollback is unfinished"
+
+
+def _awaits_upgrade(decision: Decision) -> bool:
+    """Return whether an unsupported runtime blocks the spec. Its pods are left alone, so no rollout is under way."""
+    return decision.blocker is not None and decision.blocker.reason is BlockReason.OLD_RUNTIME
 
 
 def _find_failed_record(runtimes: RuntimeSelector) -> SpecRevisionRecord | None:

@@ -179,7 +179,7 @@ def _choose_output(estimator: Estimator, method: str | None) -> str | None:
     if estimator.describe_method is None or method == estimator.method:
         return None
     is_outlier_label = estimator.alternative is not None and method == "predict"
-    return "prediction" if is_outlier_label else method  # earlier runtimes know only this name
+    return "prediction" if is_outlier_label else method
 
 
 def _spell_categories(categories: Sequence[Any]) -> tuple[str, ...]:

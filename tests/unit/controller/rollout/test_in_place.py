@@ -35,6 +35,7 @@ from ensemble_runtime.config.analysis import AnalysisSums, Share
 from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState
 from support.memory_cluster import Body, Cluster, InProcessScheduler
 from support.sample_objects import A100, ensemble, node, profile
+from support.simulated_cluster import SUCCEEDED
 
 OLD, NEW, THIRD = "a" * 64, "b" * 64, "c" * 64
 ANALYSIS = {"analysis": {"minRows": 1000, "minAgreement": 0.9, "timeoutSeconds": 600}}
@@ -69,6 +70,8 @@ class Bed(Cluster):
         self.first_pods = self.pod_uids()
 
     async def apply(self, body: Body, **options: object) -> Body:
+        if options.get("dry_run"):
+            return body
         kind, meta = body["kind"], body["metadata"]
         before = self.objects.get((kind, meta["name"]), {}).get("metadata")
         if kind == "Event":
@@ -148,6 +151,9 @@ class Bed(Cluster):
             await self.operator.cycle()
 
         asyncio.run(run())
+        for pod in self.pods(labels.PREFLIGHT):
+            if "status" not in pod:
+                self.store(pod | {"status": SUCCEEDED})
         for pod in self.pods():
             if "status" not in pod:
                 home = labels.parse_devices(pod["metadata"]["annotations"], "n0")[0].node  # an unpinned pod runs on n0
@@ -328,7 +334,7 @@ def test_custom_code_is_not_offered_as_a_candidate():
     assert bed.condition("Accepted") == ("False", "CustomCodeNotAllowed")
 
 
-def test_pods_of_an_earlier_release_are_kept_until_a_change_replaces_them():
+def test_pods_without_an_update_annotation_are_kept_until_a_change_replaces_them():
     bed = Bed()
     for body in bed.pods():
         for key in (labels.UPDATE, labels.VERSION, labels.CANDIDATE, labels.MODEL_BYTES):
@@ -660,22 +666,6 @@ def test_second_set_of_workers_must_fit_into_the_pod():
     bed = TransformBed(worker_mib=3000, rollout=ANALYSIS)
     bed.retrain(NEW)
     assert bed.rollout["phase"] == "AwaitingPromotion" and "the transforms needs" in bed.rollout["message"]
-
-
-def test_pod_of_an_earlier_release_gets_new_members_but_no_transform_files():
-    bed = TransformBed(rollout=ANALYSIS)
-    for pod in copy.deepcopy(bed.pods()):
-        del pod["metadata"]["annotations"][labels.FITTED]
-        bed.store(pod)
-    bed.restart_operator()
-    bed.rows = 2000
-    bed.edit(NEW)
-    bed.settle()
-    bed.assert_in_place(NEW)
-
-    bed.retrain(THIRD)
-    assert bed.rollout["phase"] == "AwaitingPromotion" and "earlier runtime" in bed.rollout["message"]
-    assert [(update.current.fitted, update.candidate) for update in bed.updates()] == [(None, None)]
 
 
 def test_own_image_that_rejects_the_update_is_not_promoted():

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, NEWER_FIELDS, OLDEST_SUPPORTED_RELEASE
 from ensemble_operator.controller.rollout.progress import NODES_TO_BLAME
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION
@@ -28,6 +28,7 @@ from support.simulated_cluster import (
 pytestmark = pytest.mark.lengthy
 WEB = "web"
 OLD, NEW = "runtime:1-full", "runtime:2-full"
+UNSUPPORTED_RELEASE = OLDEST_SUPPORTED_RELEASE - 1
 
 
 @pytest.fixture
@@ -87,17 +88,14 @@ def set_training_version(cluster: SimulatedCluster, pin: str) -> None:
     edit(cluster, members=members)
 
 
-@pytest.mark.parametrize("is_recorded", [True, False])
 @pytest.mark.parametrize(
     "change",
     [{}, {"model": OTHER}, {"model": CRASHING}, {"model": UNPROFILED, "rollout": {"inPlace": False}}, {"weight": -1.0}],
     ids=["steady", "updated-in-place", "rolled-back", "waiting", "invalid"],
 )
-def test_lost_pods_return_with_their_image(cluster: SimulatedCluster, change: Body, is_recorded: bool) -> None:
+def test_lost_pods_return_with_their_image(cluster: SimulatedCluster, change: Body) -> None:
     edit(cluster, **change)
     before = list_uids(cluster)
-    if not is_recorded:
-        cluster.forget_runtimes()
 
     upgrade(cluster, BROKEN_TAG)
     assert list_uids(cluster) == before
@@ -105,36 +103,7 @@ def test_lost_pods_return_with_their_image(cluster: SimulatedCluster, change: Bo
 
     assert list_images(cluster) == [OLD, OLD]
     assert get_status(cluster)["state"] == "Outdated"
-    release = CURRENT_RELEASE if is_recorded else UNRECORDED_RELEASE
-    assert get_pod_runtime(cluster) == {"release": release, "images": {"onnx": "runtime:1-onnx", "full": OLD}}
-
-
-def test_adoption_prefers_the_image_of_a_ready_pod(cluster: SimulatedCluster) -> None:
-    cluster.forget_runtimes()
-    pod = cluster.list_pods(WEB)[0]
-    container = pod["spec"]["containers"][0] | {"image": BROKEN_TAG}
-    cluster.api.update(pod, {"spec": {"containers": [container]}, "status": {"conditions": []}})
-
-    upgrade(cluster, "2")
-    lose_pods(cluster)
-
-    assert list_images(cluster) == [OLD, OLD]
-
-
-def test_runtime_of_the_first_release_is_not_used_for_new_pods(cluster: SimulatedCluster) -> None:
-    cluster.forget_runtimes()
-    for pod in cluster.list_pods(WEB):
-        container = pod["spec"]["containers"][0] | {"ports": [{"name": "http", "containerPort": 8000}]}
-        cluster.api.update(
-            pod, {"metadata": {"annotations": {labels.UPDATE: None}}, "spec": {"containers": [container]}}
-        )
-
-    cluster.upgrade_operator("2")
-    cluster.run_until_quiet(start_pods=False)
-    assert get_status(cluster) == {"state": "Outdated", "images": [OLD]}
-    lose_pods(cluster)
-
-    assert list_images(cluster) == [NEW, NEW]
+    assert get_pod_runtime(cluster) == {"release": CURRENT_RELEASE, "images": {"onnx": "runtime:1-onnx", "full": OLD}}
 
 
 def test_profiling_pod_reports_a_runtime_that_is_too_old(cluster: SimulatedCluster) -> None:
@@ -206,10 +175,7 @@ def test_restart_without_a_rollback_keeps_the_image(cluster: SimulatedCluster) -
     assert list_images(cluster) == [OLD, OLD]
 
 
-@pytest.mark.parametrize("is_recorded", [True, False])
-def test_new_training_versions_get_the_default_image(cluster: SimulatedCluster, is_recorded: bool) -> None:
-    if not is_recorded:
-        cluster.forget_runtimes()
+def test_new_training_versions_get_the_default_image(cluster: SimulatedCluster) -> None:
     upgrade(cluster, "2")
 
     set_training_version(cluster, "scikit-learn==1.9.1")
@@ -218,33 +184,28 @@ def test_new_training_versions_get_the_default_image(cluster: SimulatedCluster, 
     assert get_pod_runtime(cluster)["release"] == CURRENT_RELEASE
 
 
-def test_newer_field_gets_the_default_image(cluster: SimulatedCluster) -> None:
-    table = {
-        "name": "x",
-        "datatype": "BYTES",
-        "shape": [1],
-        "maxBytes": 8,
-        "columns": ["c"],
-        "columnTypes": ["String"],
-    }
-    cluster.add_ensemble("table", inputs=[table])
-    cluster.run_until_quiet()
-    cluster.forget_runtimes()
+def test_newer_field_gets_the_default_image(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(NEWER_FIELDS, "serving.modelName", CURRENT_RELEASE)
+    cluster.set_runtime_release(OLDEST_SUPPORTED_RELEASE)
     upgrade(cluster, "2")
 
-    cluster.edit("table", inputs=[table | {"literalValues": {"c": ["None"]}}])
-    cluster.run_until_quiet()
+    edit(cluster, model=OTHER, rollout={"inPlace": False})
+    assert get_pod_runtime(cluster)["release"] == OLDEST_SUPPORTED_RELEASE
 
-    assert get_status(cluster, "table") == {"state": "Current", "images": [NEW]}
+    edit(cluster, serving={"modelName": "stable"})
+    assert get_status(cluster) == {"state": "Current", "images": [NEW]}
 
 
-def test_newer_field_is_rejected_until_a_pinned_image_is_rebuilt(cluster: SimulatedCluster) -> None:
+def test_newer_field_is_rejected_until_a_pinned_image_is_rebuilt(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(NEWER_FIELDS, "members.model.trainedWith", CURRENT_RELEASE)
     upgrade(cluster, "1", allow_custom_code=True)
     edit(cluster, placement={"image": "own:1"})
-    cluster.forget_runtimes()
+    cluster.set_runtime_release(OLDEST_SUPPORTED_RELEASE)
     upgrade(cluster, "2", allow_custom_code=True, upgrade_runtimes=True)
     edit(cluster, restartedAt="1")
-    assert get_pod_runtime(cluster)["release"] == UNRECORDED_RELEASE
+    assert get_pod_runtime(cluster)["release"] == OLDEST_SUPPORTED_RELEASE
 
     set_training_version(cluster, "scikit-learn==1.9.1")
     lose_pods(cluster)
@@ -258,6 +219,108 @@ def test_newer_field_is_rejected_until_a_pinned_image_is_rebuilt(cluster: Simula
     assert list_images(cluster) == ["own:2", "own:2"]
     edit(cluster, placement=None)
     assert list_images(cluster) == [NEW, NEW]
+
+
+def assert_too_old(cluster: SimulatedCluster, step: str = "ensemblectl upgrade") -> None:
+    accepted = cluster.get_condition(WEB, "Accepted")
+    assert (accepted["status"], accepted["reason"]) == ("False", "RuntimeTooOld")
+    assert step in accepted["message"]
+    assert cluster.get_condition(WEB, "Ready")["status"] == "True"
+
+
+@pytest.mark.parametrize("release", [UNSUPPORTED_RELEASE, None])
+def test_unsupported_runtime_keeps_serving_until_it_is_upgraded(cluster: SimulatedCluster, release: int | None) -> None:
+    cluster.set_runtime_release(release)
+    before = [pod["metadata"] for pod in copy.deepcopy(cluster.list_pods(WEB))]
+
+    upgrade(cluster, "2")
+    assert_too_old(cluster)
+    assert get_status(cluster) == {"state": "Outdated", "images": [OLD]}
+
+    edit(cluster, model=OTHER)  # a supported runtime would switch in place
+    assert_too_old(cluster)
+    assert [pod["metadata"] for pod in cluster.list_pods(WEB)] == before
+
+    edit(cluster, restartedAt="1")
+    assert get_status(cluster) == {"state": "Current", "images": [NEW]}
+    assert cluster.get_condition(WEB, "UpToDate")["status"] == "True"
+    assert {get_model(pod) for pod in cluster.list_pods(WEB)} == {OTHER}
+
+
+def test_unsupported_runtime_keeps_pods_whose_plans_differ_from_todays(cluster: SimulatedCluster) -> None:
+    cluster.set_runtime_release(UNSUPPORTED_RELEASE)
+    for pod in cluster.list_pods(WEB):
+        cells = pod["metadata"]["annotations"][labels.CELLS].replace('"a"', '"gone"')
+        assert "gone" in cells
+        cluster.api.update(pod, {"metadata": {"annotations": {labels.CELLS: cells}, "labels": {labels.PLAN: "old"}}})
+    before = list_uids(cluster)
+
+    upgrade(cluster, "2")
+    pass_deadline(cluster)
+
+    assert list_uids(cluster) == before
+
+
+@pytest.mark.parametrize(("release", "image"), [(UNSUPPORTED_RELEASE, OLD), (None, NEW)])
+def test_lost_pods_of_an_unsupported_runtime_return(cluster: SimulatedCluster, release: int | None, image: str) -> None:
+    cluster.set_runtime_release(release)
+    upgrade(cluster, "2")
+
+    lose_pods(cluster)
+
+    assert list_images(cluster) == [image, image]
+    assert_too_old(cluster)
+
+
+def test_edit_that_needs_new_pods_leaves_an_unsupported_runtime(cluster: SimulatedCluster) -> None:
+    cluster.set_runtime_release(UNSUPPORTED_RELEASE)
+    upgrade(cluster, "2")
+
+    edit(cluster, serving={"modelName": "stable"})
+
+    assert get_status(cluster) == {"state": "Current", "images": [NEW]}
+
+
+def test_restart_leaves_an_unsupported_runtime_while_a_change_awaits_analysis(cluster: SimulatedCluster) -> None:
+    cluster.set_runtime_release(UNSUPPORTED_RELEASE)
+    upgrade(cluster, "2")
+    edit(cluster, model=OTHER, rollout={"analysis": {}})
+    assert_too_old(cluster)
+
+    cluster.edit(WEB, restartedAt="1")
+    cluster.run_until_quiet()
+
+    assert list_images(cluster) == [NEW, NEW]
+
+
+def test_failed_upgrade_of_an_unsupported_runtime_is_rolled_back_and_retried(cluster: SimulatedCluster) -> None:
+    cluster.set_runtime_release(UNSUPPORTED_RELEASE)
+    before = list_uids(cluster)
+
+    upgrade(cluster, BROKEN_TAG, upgrade_runtimes=True)
+    pass_deadline(cluster)
+    assert get_status(cluster) == {"state": "RolledBack", "images": [OLD]}
+    assert list_uids(cluster) == before
+    assert_too_old(cluster)
+
+    upgrade(cluster, "2", upgrade_runtimes=True)
+    assert get_status(cluster) == {"state": "Current", "images": [NEW]}
+
+
+def test_unsupported_pinned_image_keeps_serving_until_it_is_rebuilt(cluster: SimulatedCluster) -> None:
+    upgrade(cluster, "1", allow_custom_code=True)
+    edit(cluster, placement={"image": "own:1"})
+    cluster.set_runtime_release(UNSUPPORTED_RELEASE)
+    before = list_uids(cluster)
+
+    upgrade(cluster, "2", allow_custom_code=True)
+    edit(cluster, restartedAt="1")
+    assert_too_old(cluster, "spec.placement.image")
+    assert list_uids(cluster) == before
+
+    edit(cluster, placement={"image": "own:2"})
+    assert list_images(cluster) == ["own:2", "own:2"]
+    assert cluster.get_condition(WEB, "UpToDate")["status"] == "True"
 
 
 def test_automatic_upgrade_is_paced_across_restarts_of_the_operator(cluster: SimulatedCluster) -> None:

@@ -5,6 +5,7 @@ import math
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.controller.decision import (
     NodeFault,
     Outcome,
@@ -16,7 +17,7 @@ from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.objects import Owner, make_profiling_name
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_replica_objects
-from ensemble_operator.manifests.revision import RolloutFailure, build_controller_revision, hash_desired_spec
+from ensemble_operator.manifests.revision import RolloutFailure, Runtime, build_controller_revision, hash_desired_spec
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import Partition, PartitionObjective
 from support.sample_objects import cluster_state
@@ -374,6 +375,7 @@ def stored_revision(body, decision, ordinal, served=True, failure=None):
     """Return the ControllerRevision of an ensemble's spec."""
     owner = Owner("digits", "n", "uid-digits")
     fields = {"served": served, "failure": failure, "accelerated": decision.placement.gpu_members}
+    fields["runtime"] = Runtime(release=CURRENT_RELEASE, images={})
     made = build_controller_revision(owner, spec_of(body), decision.rollout.digests, ordinal, **fields)
     made["metadata"] |= make_object("ControllerRevision", made["metadata"]["name"])["metadata"]
     return made

@@ -307,7 +307,12 @@ def test_corrected_manifest_replaces_a_pod_that_is_too_large_for_its_node():
 
 @pytest.mark.parametrize(
     ("case", "nodes"),
-    [("karpenter", 1), ("no autoscaler", 2), ("not safe to evict", 2), ("replan Never", 2), ("older pods", 2)],
+    [
+        ("karpenter", 1),
+        ("no autoscaler", 2),
+        ("not safe to evict", 2),
+        ("replan Never", 2),
+    ],
 )
 def test_consolidation_moves_only_replicas_that_allow_it(case, nodes):
     marks = {} if case == "no autoscaler" else {"karpenter.sh/nodepool": "gpus"}
@@ -320,8 +325,6 @@ def test_consolidation_moves_only_replicas_that_allow_it(case, nodes):
         cluster.add(f"e-{name}", **spec)
     for name in {homes[0]: name for name, homes in cluster.run().items()}.values():
         cluster.remove(name)
-    for pod in cluster.pods.values() if case == "older pods" else ():
-        del pod["metadata"]["annotations"][labels.MOVABLE]
     cluster.run()
     settled = cluster.run()
     assert len({homes[0] for homes in settled.values()}) == nodes and cluster.run() == settled

@@ -193,7 +193,6 @@ metadata:
     ensembles.dev/version: be9327c763
     ensembles.dev/candidate: ''
     ensembles.dev/fitted: 7c4cb9f29a6044e4
-    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
@@ -407,7 +406,6 @@ metadata:
     ensembles.dev/version: be9327c763
     ensembles.dev/candidate: ''
     ensembles.dev/fitted: 7c4cb9f29a6044e4
-    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false

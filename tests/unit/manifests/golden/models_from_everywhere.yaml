@@ -98,7 +98,6 @@ metadata:
     ensembles.dev/candidate: ''
     ensembles.dev/fitted: 7c4cb9f29a6044e4
     ensembles.dev/download-secrets: one=store
-    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false

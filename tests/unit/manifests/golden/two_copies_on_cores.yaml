@@ -125,7 +125,6 @@ metadata:
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''
     ensembles.dev/fitted: 7c4cb9f29a6044e4
-    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
@@ -330,7 +329,6 @@ metadata:
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''
     ensembles.dev/fitted: 7c4cb9f29a6044e4
-    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
