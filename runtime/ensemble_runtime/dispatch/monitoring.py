@@ -23,7 +23,7 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     TransformWorkerStatus,
 )
-from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE, READY, ROW_COUNT, STATE_NAMES, TIMED
 from ensemble_runtime.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
 from ensemble_runtime.shm.transform_table import CONVERSION, MEMBER_COUNTERS, format_transform_role
@@ -60,7 +60,7 @@ class HealthReader:
         processes = {name: arena.service_pids[i] for i, name in enumerate(arena.services) if arena.service_pids[i]}
         reasons = self._explain_missing_members(cells, unserved)
         reasons += self._explain_missing_transform_workers()
-        if "combiner" not in processes:
+        if is_combiner_missing(arena):
             error = arena.combiner_error.get()
             detail = f"; its last error: {error}" if error else ""
             reasons.append(f"the combiner is restarting{detail}")
@@ -206,6 +206,11 @@ class HealthReader:
             busy_seconds=nanoseconds / 1e9,
             errors=errors,
         )
+
+
+def is_combiner_missing(arena: Arena) -> bool:
+    """Return whether requests need the combiner, and it is not ready. An ensemble that runs in place has none."""
+    return not arena.config.in_place and not arena.service_pids[SERVICES.index("combiner")]
 
 
 def required_members(config: RuntimeConfig) -> int:

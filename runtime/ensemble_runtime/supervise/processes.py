@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ensemble_runtime.dispatch.monitoring import required_members
+from ensemble_runtime.dispatch.monitoring import is_combiner_missing, required_members
 from ensemble_runtime.errors import EnsembleError, StartupError
-from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
+from ensemble_runtime.shm.arena import Arena, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, LOADING, READY, STARTING, WARMING
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
@@ -196,7 +196,7 @@ def has_started(arena: Arena) -> bool:
         elif cell.device not in remotes or arena.state[index] != FAILED:
             return False
     enough = sum(member.name in served and not member.shadow for member in config.members) >= required_members(config)
-    return enough and bool(arena.service_pids[SERVICES.index(COMBINER)])
+    return enough and not is_combiner_missing(arena)
 
 
 def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool) -> Iterator[int]:

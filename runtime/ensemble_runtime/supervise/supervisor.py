@@ -203,9 +203,9 @@ class Supervisor:
         if self._uses_fork_server:
             roles = [FORK_SERVER, *roles, SPARE_FORK_SERVER]
         self._records = {role: ProcessRecord() for role in roles}
-        if config.in_place:
-            for process in processes:
-                self._records[str(process)].due = None
+        if config.in_place:  # the transform workers compute the members, and no row enters the arena
+            for role in (COMBINER, *map(str, processes)):
+                self._records[role].due = None
         self._channel: socket.socket | None = None
         self._spare_channel: socket.socket | None = None
         self._fork_server_ready = False
@@ -617,7 +617,8 @@ class Supervisor:
             recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
             for worker in self.arena.transforms.list_workers(gateway):
                 self._records[format_transform_role(worker)].due = 0.0
-        self._records[COMBINER].due = 0.0
+        if not self.arena.config.in_place:
+            self._records[COMBINER].due = 0.0
 
     def _handle_fork_server_exit(self) -> None:
         self._fork_server_ready = False
