@@ -111,12 +111,22 @@ def _job_option(text: str, *names: str, **limits: Any) -> Any:
     return typer.Option(*names, help=text, rich_help_panel="Kubernetes Job", **limits)
 
 
-def _sample_file(data: Path | None, options: DataOptions) -> SampleFile | None:
+def _sample_file(
+    data: Path | None,
+    columns: str,
+    decimal: str | None,
+    encoding: str | None,
+    pixels: PixelRange | None,
+    *,
+    resize: bool,
+) -> SampleFile | None:
+    if data is None:
+        if any((columns, decimal, encoding, pixels, resize)):
+            raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
+        return None
     from ensemblectl.data.sample import SampleFile
 
-    if data is None and options != type(options)():
-        raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
-    return None if data is None else SampleFile(data, options)
+    return SampleFile(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
 
 
 def _data_options(
@@ -678,7 +688,7 @@ def up(
     """
     from ensemblectl.cli.commands.up import serve
 
-    sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    sample = _sample_file(data, columns, decimal, encoding, pixels, resize=resize)
     quick = not wait_for_profiles
     _select_environment(file, training_env)
     serve(file, host, port, profiles or [], verbose=verbose, quick=quick, watch=watch, data=sample, output=output)
@@ -743,7 +753,7 @@ def plan(
     if measure and change:
         raise typer.BadParameter("hypothetical devices cannot be measured; omit --measure", param_hint="--what-if")
     limit = math.inf if seconds is None else seconds
-    sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    sample = _sample_file(data, columns, decimal, encoding, pixels, resize=resize)
     _select_environment(file, training_env)
     show_plan(
         file, profiles or [], measure=measure, seconds=limit, change=change, page=html, data=sample, output=output
@@ -785,7 +795,7 @@ def profile(
     """
     from ensemblectl.cli.commands.profile import show_profiles
 
-    sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    sample = _sample_file(data, columns, decimal, encoding, pixels, resize=resize)
     _select_environment(file, training_env)
     show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, data=sample, output=output)
 

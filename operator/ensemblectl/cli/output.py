@@ -112,11 +112,12 @@ def _get_stderr_width() -> int:
 def _open_progress_bar() -> Any:
     """Return a transient `Progress` bar on stderr, or a log of the progress if stderr is not a terminal."""
     from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
     console = Console(stderr=True)
     if not console.is_terminal:
         return ProgressLog()
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
     detail = TextColumn("{task.fields[detail]}", markup=False)  # file names may contain brackets
     columns = (TextColumn("{task.description}"), BarColumn(), detail, TimeElapsedColumn())
     return Progress(*columns, console=console, transient=True)

@@ -15,8 +15,9 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, ValidationError
 from pydantic_core import to_json
 
+from ensemble_operator import planner
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.planner import Plan, given_plan, with_folds, with_pairs
+from ensemble_operator.planner import Plan, with_folds, with_pairs
 from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import BatchSize, Schema
 from ensemble_runtime.errors import EnsembleError
@@ -147,7 +148,7 @@ def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
         if stored.split is not None:
             problem = with_pairs(problem, frozenset(stored.split)) or problem
         cells = {(cell.node, cell.device, cell.member): cell.batch_size for cell in stored.cells}
-        measured = MeasuredPlan(replace(given_plan(problem, cells), posed=prepared.problem), stored.rate)
+        measured = MeasuredPlan(replace(planner.given_plan(problem, cells), posed=prepared.problem), stored.rate)
     except FileNotFoundError:
         return None
     except (OSError, ValidationError, EnsembleError) as error:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from ensemble_operator.planner import Plan, what_if
 from ensemblectl.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemblectl.local.plan_trials import PlanTrial, run_trials
 from ensemblectl.local.planning import PlanningInput, find_best_plans
-from ensemblectl.local.serving import PlanTrial, run_trials
 from ensemblectl.messages import note
 
 _TRIAL_COUNT = 3

@@ -11,8 +11,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import combinations, product
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from ensemble_operator import planner
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.api.objective import Goal
@@ -30,7 +31,6 @@ from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.manifests.shared_layers import has_sharing_candidates
 from ensemble_operator.manifests.transforms import find_transform_profile, format_transform_name, get_transform_key
 from ensemble_operator.planner import Plan, Problem, Progress
-from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles
 from ensemble_runtime.commands.profiling import PairsRequest
 from ensemble_runtime.commands.table import INTERFERENCE, SERVE
@@ -39,8 +39,6 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.formatting import format_number
-from ensemblectl.data.item_sample import read_item_sample
-from ensemblectl.data.sample import Sample, SampleFile, read_sample
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.host.preloading import find_libraries
@@ -62,6 +60,9 @@ from ensemblectl.local.transform_profiling import load_transform_profile
 from ensemblectl.local.unprofiled_plans import build_nominal_profiles, may_run_in_place
 from ensemblectl.manifest_file import read_manifest, read_profiles
 from ensemblectl.messages import note, progress
+
+if TYPE_CHECKING:
+    from ensemblectl.data.sample import Sample, SampleFile
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
 _QUICK_FOLDER = "quick"
@@ -131,6 +132,8 @@ class PlanningInput:
     """With transforms: the cores of this machine."""
     has_synthetic_profiles: bool = False
     """Whether members have just been profiled on synthetic rows."""
+    is_nominal: bool = False
+    """Whether the profiles only stand in for measurements that the plan does not need; see `unprofiled_plans`."""
 
     @property
     def problem(self) -> Problem:
@@ -184,14 +187,16 @@ def prepare_planning(
     may_skip_profiles = quick and not needs_profiles and may_run_in_place(spec)
     ensemble, digests, devices = _resolve_ensemble(manifest, preloads=may_skip_profiles)
     spec = ensemble.spec
-    if may_skip_profiles and _can_use_nominal_profiles(spec, devices):
+    if may_skip_profiles and _can_use_nominal_profiles(spec, digests, devices):
         return _prepare_unprofiled(ensemble, digests, devices, row_bytes)
-    sample = read_sample(ensemble, data) if data else None
+    sample, items = (None, None) if data is None else _read_samples(ensemble, data)
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
         is_optional = has_few_rows and is_batched(spec.transforms)
         with _import_member_libraries(spec, devices):
-            transforms = _profile_transforms(ensemble, stated, data, refresh=refresh, is_optional=is_optional)
+            transforms = load_transform_profile(
+                spec, stated, _profile_store(spec, items), items, refresh=refresh, is_optional=is_optional
+            )
         profile_on = partial(_add_transforms, profile_on, transforms)
     is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
     if spec.objective.goal is Goal.LATENCY and is_open:
@@ -221,20 +226,34 @@ def _resolve_ensemble(
     return manifest.ensemble.model_copy(update={"spec": spec}), digests, devices
 
 
-def _can_use_nominal_profiles(spec: EnsembleSpec, devices: Sequence[Device]) -> bool:
-    has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
-    cached = _profile_store(spec).load([get_transform_key(spec)])
-    return has_only_cpus and find_transform_profile(spec, cached) is None
+def _can_use_nominal_profiles(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> bool:
+    """Return whether the devices are CPUs, and the cache has no profiles that could give another plan."""
+    if any(device.kind is not DeviceKind.CPU for device in devices):
+        return False
+    store = _profile_store(spec)
+    if find_transform_profile(spec, store.load([get_transform_key(spec)])) is None:
+        return True
+    # The verification of `save` leaves the transforms' profile too, but only quick ones of the members.
+    full = store.load(request.key for request in list_required_profiles(spec, digests, devices))
+    return not full.profiles and not _may_share_layers(spec)
+
+
+def _may_share_layers(spec: EnsembleSpec) -> bool:
+    return any(has_sharing_candidates(spec, member) for member in spec.members)
 
 
 def _prepare_unprofiled(
     ensemble: InferenceEnsemble, digests: dict[str, str], devices: tuple[Device, ...], row_bytes: int
 ) -> PlanningInput:
-    spec = ensemble.spec
-    nominal = build_nominal_profiles(spec, digests, devices)
-    may_share = any(has_sharing_candidates(spec, member) for member in spec.members)
     return PlanningInput(
-        ensemble, digests, devices, nominal, row_bytes, is_provisional=may_share, local_cores=count_local_cores()
+        ensemble,
+        digests,
+        devices,
+        build_nominal_profiles(ensemble.spec, digests, devices),
+        row_bytes,
+        is_provisional=_may_share_layers(ensemble.spec),
+        local_cores=count_local_cores(),
+        is_nominal=True,
     )
 
 
@@ -244,12 +263,14 @@ def _import_member_libraries(spec: EnsembleSpec, devices: Sequence[Device]) -> A
     return HOSTS.import_meanwhile(find_libraries(SERVE, spec)) if has_only_cpus else nullcontext()
 
 
-def _profile_transforms(
-    ensemble: InferenceEnsemble, stated: ProfileTable, data: SampleFile | None, *, refresh: bool, is_optional: bool
-) -> ProfileTable:
-    items = None if data is None else read_item_sample(ensemble, data)
-    store = _profile_store(ensemble.spec, items)
-    return load_transform_profile(ensemble.spec, stated, store, items, refresh=refresh, is_optional=is_optional)
+def _read_samples(ensemble: InferenceEnsemble, data: SampleFile) -> tuple[Sample | None, Sample | None]:
+    """Return the rows to profile the members on, and the items for the transforms."""
+    # The readers are imported on demand, because `up` keeps its imports for as long as it serves.
+    from ensemblectl.data.item_sample import read_item_sample
+    from ensemblectl.data.sample import read_sample
+
+    rows = read_sample(ensemble, data)
+    return rows, read_item_sample(ensemble, data) if ensemble.spec.transforms else None
 
 
 def _add_transforms(
@@ -285,7 +306,7 @@ def _choose_core_sets(
 def _predict_cpu_p99(prepared: PlanningInput) -> float:
     """Return the best plan's p99 in seconds: infinite if there is no plan, and 0 if it uses no CPU set."""
     try:
-        plan = make_plan(prepared.problem)
+        plan = planner.make_plan(prepared.problem)
     except EnsembleError:  # larger sets may have the memory; otherwise planning reports the error again
         return math.inf
     return (plan.p99_seconds or 0.0) if any(device.kind is DeviceKind.CPU for device in plan.devices) else 0.0
@@ -374,7 +395,7 @@ def with_interference(prepared: PlanningInput) -> PlanningInput:
     """Add the measured interference between the members that the plan co-locates."""
     spec, digests, profiles = prepared.ensemble.spec, prepared.digests, prepared.profiles
     store = _profile_store(spec)
-    measured = measure_interference(spec, digests, profiles, make_plan(prepared.problem), store)
+    measured = measure_interference(spec, digests, profiles, planner.make_plan(prepared.problem), store)
     return replace(prepared, profiles=measured.merge(profiles))
 
 
@@ -458,7 +479,7 @@ def find_best_plans(
         def stop() -> bool:
             return interrupted() or time.monotonic() >= deadline
 
-        return candidates(problem, count, stop=stop, progress=report)
+        return planner.candidates(problem, count, stop=stop, progress=report)
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import SimpleQueue
+from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
@@ -35,12 +36,14 @@ from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.commands.table import PARTITION, PROFILE
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemblectl.data.sample import Sample
 from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.local.models import dump_tensors
 from ensemblectl.local.profile_store import ProfileStore
 from ensemblectl.local.shared_weights import may_share_layers
 from ensemblectl.messages import note, note_if_no_tty, progress
+
+if TYPE_CHECKING:
+    from ensemblectl.data.sample import Sample
 
 _Group = Sequence[ProfileRequest]
 

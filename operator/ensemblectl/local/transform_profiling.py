@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from typing import TYPE_CHECKING
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.transforms import (
@@ -18,10 +19,12 @@ from ensemble_operator.profiles.table import ProfileTable, build_table, parse_po
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.commands.table import PROFILE_TRANSFORMS
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
-from ensemblectl.data.sample import Sample
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.local.profile_store import ProfileStore
 from ensemblectl.messages import progress
+
+if TYPE_CHECKING:
+    from ensemblectl.data.sample import Sample
 
 
 def load_transform_profile(

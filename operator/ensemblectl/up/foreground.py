@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from threading import Event
+from typing import TYPE_CHECKING
 
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen, RuntimeConfig
-from ensemblectl.data.sample import SampleFile
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.models import fetch_missing, members_to_load
@@ -25,9 +25,13 @@ from ensemblectl.local.serving import (
     raise_on_sigterm,
     require_free_port,
 )
+from ensemblectl.local.unprofiled_plans import build_nominal_plan
 from ensemblectl.messages import detail, format_names, note, summarize_messages
 from ensemblectl.up.startup_times import Stage, StartupTimer
 from ensemblectl.up.watching import ManifestWatcher, create_update_file
+
+if TYPE_CHECKING:
+    from ensemblectl.data.sample import SampleFile
 
 _STDERR = 2
 
@@ -117,7 +121,11 @@ def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool) -> No
 
 
 def _plan_deployment(prepared: PlanningInput, listen: Listen) -> Deployment:
-    measured = load_measured_plan(prepared)
-    plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
-    rate = measured.rate if measured else None
+    rate = None
+    if prepared.is_nominal:
+        plan = build_nominal_plan(prepared.problem)
+    elif (measured := load_measured_plan(prepared)) is not None:
+        plan, rate = measured.plan, measured.rate
+    else:
+        plan = find_best_plans(prepared.problem)[0]
     return Deployment(plan, rate, local_runtime_config(prepared, plan, listen), prepared.is_provisional)

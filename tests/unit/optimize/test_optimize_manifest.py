@@ -20,8 +20,8 @@ from ensemble_runtime.config.calibration import Calibration, TensorRange
 from ensemble_runtime.util import cpu_features
 from ensemblectl.choices import SearchPart
 from ensemblectl.manifest_file import read_manifest
+from ensemblectl.optimize.hint import suggest_optimization
 from ensemblectl.optimize.optimized_manifest import write_optimization
-from ensemblectl.optimize.rendering import suggest_optimization
 from ensemblectl.tuning.search_scope import find_scope
 
 DIGEST = "a" * 64

@@ -6,6 +6,7 @@ import json
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Listen, RuntimeConfig, Serving
 from ensemble_runtime.config.example_requests import (
@@ -17,11 +18,12 @@ from ensemble_runtime.config.example_requests import (
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.client.server import API_KEY_VARIABLE
-from ensemblectl.data.sample import SampleFile
 from ensemblectl.messages import announce, note
-from ensemblectl.optimize.rendering import suggest_optimization
-from ensemblectl.reports.plan_tables import render_plan
+from ensemblectl.optimize.hint import suggest_optimization
 from ensemblectl.up.foreground import Deployment, serve_manifest
+
+if TYPE_CHECKING:
+    from ensemblectl.data.sample import SampleFile
 
 _MAX_EXAMPLE_VALUES = 256
 """An example with more values in an input is too long for a terminal."""
@@ -43,6 +45,8 @@ def serve(
 
     def print_plan(deployment: Deployment) -> None:
         if verbose and output is OutputFormat.TABLE:
+            from ensemblectl.reports.plan_tables import render_plan  # it imports the solver
+
             emit(output, None, lambda: render_plan(deployment.plan, deployment.measured_rate))
 
     def print_address(deployment: Deployment, url: str) -> None:
