@@ -1502,6 +1502,11 @@ def run(application: typer.Typer, name: str) -> None:
 
 def main() -> None:
     """Run `ensemblectl`."""
+    if sys.argv[1:2] == ["up"] and sys.platform == "linux":
+        # The server's imports decide the time of its first response, and parsing the options alone takes 0.1 s.
+        from ensemblectl.host.pool import HOSTS
+
+        HOSTS.start_host(["ensemble_runtime.gateway.server"])
     run(app, "ensemblectl")
 
 

@@ -7,6 +7,7 @@ imports what a subcommand needs, and forks a process for it. Later subcommands i
 
 - A host never loads a model, runs the user's code or initializes CUDA. A crash therefore ends only one subcommand.
 - A host dies with its client, and its processes die with it. A server among them drains its requests first.
+- The server of `up` needs no host once it is forked. Its host exits, and the client adopts the server.
 - An import cannot be undone, so `libraries` states which hosts suit a subcommand, and `pool` starts another if needed.
 
 The fork server of `multiprocessing` does not fit: a process has only one, and its imports are fixed when it starts.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -55,6 +54,7 @@ def start_subcommand(
     log_level: str = "WARNING",
     variables: Mapping[str, str] = MappingProxyType({}),
     stop_seconds: float = _STOP_SECONDS,
+    is_last: bool = False,
 ) -> Iterator[HostedProcess]:
     """Start a subcommand, and stop it when the block ends.
 
@@ -63,8 +63,9 @@ def start_subcommand(
         log: The file descriptor for its standard error.
         variables: Additions to its environment.
         stop_seconds: The time between SIGTERM and SIGKILL.
+        is_last: Whether no further subcommand is expected, so that the hosts can exit.
     """
-    interpreter = Interpreter(python or _default_python or Path(sys.executable), dict(os.environ), Path.cwd())
+    interpreter = Interpreter.from_process(python or _default_python)
     document = [] if request is None else ["/dev/stdin"]
     # The request may hold the user's rows. A file in memory cannot be left behind.
     with os.fdopen(create_memory_file("request"), "w") as stdin:
@@ -74,6 +75,7 @@ def start_subcommand(
             arguments=["--log-level", log_level, *command.name.split(), *document, *arguments],
             variables=dict(variables),
             is_server=command.result is NoneType,
+            ends_host=is_last,
         )
         process = HOSTS.fork(interpreter, find_libraries(command, request), fork_request, [stdin.fileno(), output, log])
         try:

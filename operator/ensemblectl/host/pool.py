@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
+from ensemble_runtime.util.process import adopt_orphans
 from ensemblectl.host.libraries import Libraries
 from ensemblectl.host.process import Host, HostedProcess, Interpreter
 from ensemblectl.host.protocol import ForkRequest
@@ -39,7 +40,12 @@ class HostPool:
         finally:
             with self._lock:
                 self._blocks.discard(block)
-                self._close_idle_hosts()
+                self._clean_up()
+
+    def start_host(self, modules: Sequence[str]) -> None:
+        """Start a host ahead of its first subcommand, so that its imports overlap with those of this process."""
+        with self._lock:
+            self._hosts.append(Host(Interpreter.from_process(), modules))
 
     def expect_libraries(self, libraries: Libraries) -> None:
         """Announce the needs of a later subcommand, so that no earlier one makes the host unsuitable for it."""
@@ -72,15 +78,20 @@ class HostPool:
                 needed = replace(needed, needs_sklearn=True)
             host.libraries = host.libraries.merge(needed)
             request = replace(request, modules=needed.modules, hidden=host.libraries.hidden, named=needed.named)
+            if request.ends_host:
+                is_shared = host in self._running.values()
+                request = replace(request, ends_host=not is_shared and adopt_orphans())
             process = host.fork(request, streams)
             self._running[process] = host
+            if request.ends_host:
+                self._close_idle_hosts()
             return process
 
     def release(self, process: HostedProcess) -> None:
         """Record that a process no longer needs its host."""
         with self._lock:
             self._running.pop(process, None)
-            self._close_idle_hosts()
+            self._clean_up()
 
     def _find_host(self, interpreter: Interpreter, needed: Libraries) -> Host | None:
         for host in self._hosts:
@@ -88,10 +99,12 @@ class HostPool:
                 return host
         return None
 
+    def _clean_up(self) -> None:
+        if not self._blocks:
+            self._needs_sklearn = False
+            self._close_idle_hosts()
+
     def _close_idle_hosts(self) -> None:
-        if self._blocks:
-            return
-        self._needs_sklearn = False
         idle = set(self._hosts) - set(self._running.values())
         self._hosts = [host for host in self._hosts if host not in idle]
         for host in idle:

@@ -7,8 +7,10 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -23,6 +25,7 @@ from ensemblectl.host.libraries import Libraries
 from ensemblectl.host.protocol import GROUP_SIGNALS, ForkRequest
 
 _MAX_LOG_BYTES = 4096
+_POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,11 @@ class Interpreter:
     variables: Mapping[str, str]
     directory: Path
 
+    @classmethod
+    def from_process(cls, python: Path | None = None) -> Interpreter:
+        """Return an executable, by default this one, with the present environment and working directory."""
+        return cls(python or Path(sys.executable), dict(os.environ), Path.cwd())
+
 
 class Host:
     """A running fork server.
@@ -41,8 +49,10 @@ class Host:
         libraries: What it has imported for all requests so far.
     """
 
-    def __init__(self, interpreter: Interpreter) -> None:
+    def __init__(self, interpreter: Interpreter, modules: Sequence[str] = ()) -> None:
+        """Start a host, which imports the modules at once. They must not import a model library."""
         self.interpreter = interpreter
+        self._modules = modules
         self.libraries = Libraries()
         self._log = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -65,7 +75,7 @@ class Host:
     def _spawn(self, control: socket.socket) -> subprocess.Popen[bytes]:
         signal.pthread_sigmask(signal.SIG_BLOCK, GROUP_SIGNALS)  # the host inherits the mask of this thread
         return subprocess.Popen(
-            [self.interpreter.python, "-P", "-m", "ensemblectl.host.server"],
+            [self.interpreter.python, "-P", "-m", "ensemblectl.host.server", *self._modules],
             stdin=control.fileno(),
             stdout=self._log,
             stderr=self._log,
@@ -84,7 +94,8 @@ class Host:
             with theirs:
                 socket.send_fds(self._control, [b"\0"], [theirs.fileno(), *streams])
             channel.send_bytes(json.dumps(asdict(request)).encode())
-        return HostedProcess(self, channel, log=streams[2])
+        handle = AdoptedProcess if request.ends_host else HostedProcess
+        return handle(self, channel, log=streams[2])
 
     def report_exit(self, log: int) -> int:
         """Wait for a host that has failed, copy the end of its output to a descriptor, and return its exit code."""
@@ -94,10 +105,14 @@ class Host:
             os.write(log, os.pread(self._log.fileno(), _MAX_LOG_BYTES, max(0, size - _MAX_LOG_BYTES)))
         return code or 1  # a library may exit with 0 while it is imported
 
-    def close(self) -> None:
+    def kill(self) -> None:
         """Kill the host, which has nothing to save, and wait for its exit."""
         self._process.kill()
         self._process.wait()
+
+    def close(self) -> None:
+        """Kill the host, and release its files and its thread."""
+        self.kill()
         self._control.close()
         self._log.close()
         self._closed.set()
@@ -128,8 +143,48 @@ class HostedProcess:
             return
         with self._channel:
             for number in (signal.SIGTERM, signal.SIGKILL):
-                with suppress(OSError):  # it has exited
-                    self._channel.send_bytes(b"%d" % number)
+                self._send_signal(number)
                 # The wait is bounded, because a host forwards no signal while it imports a library.
                 with suppress(KeyboardInterrupt):
                     self.wait(seconds)
+
+    def _send_signal(self, number: int) -> None:
+        with suppress(OSError):  # it has exited
+            self._channel.send_bytes(b"%d" % number)
+
+
+class AdoptedProcess(HostedProcess):
+    """The last subcommand of a host. The host exits after the fork, which makes the process a child of this one."""
+
+    _pid: int | None = None
+
+    def wait(self, seconds: float | None = None) -> int | None:
+        """See `HostedProcess.wait`."""
+        deadline = time.monotonic() + (seconds or 0)
+        self._receive_pid(seconds)
+        while self._pid is not None and self._exit_code is None:
+            exited, status = os.waitpid(self._pid, 0 if seconds is None else os.WNOHANG)
+            if exited:
+                self._exit_code = os.waitstatus_to_exitcode(status)
+            elif time.monotonic() >= deadline:
+                break
+            else:
+                time.sleep(_POLL_SECONDS)
+        return self._exit_code
+
+    def _receive_pid(self, seconds: float | None) -> None:
+        """Wait until the host has forked the process, or has failed."""
+        is_pending = self._pid is None and self._exit_code is None
+        if not is_pending or not self._channel.poll(seconds):
+            return
+        try:
+            self._pid = int(self._channel.recv_bytes())
+        except (EOFError, OSError):
+            self._exit_code = self._host.report_exit(self._log)
+        self._host.kill()
+
+    def _send_signal(self, number: int) -> None:
+        self._host.kill()  # it may still be importing
+        self._receive_pid(None)
+        if self._pid is not None and self._exit_code is None:
+            os.kill(self._pid, number)

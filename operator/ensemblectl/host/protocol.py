@@ -3,6 +3,8 @@
 To start a process, the client sends four file descriptors over the host's socket: a new channel, and the standard
 streams. On that channel it then sends a `ForkRequest`, and later any signal numbers. The host responds with the exit
 code. It kills a process whose channel the client has closed. All messages on a channel are JSON.
+
+After a request with `ends_host`, the only message is the pid, which the process sends once it is the client's child.
 """
 
 from __future__ import annotations
@@ -33,3 +35,5 @@ class ForkRequest:
     """See `Libraries.named`."""
     forks_first: bool = False
     """Whether the modules are for later subcommands, so that the host imports them while this one runs."""
+    ends_host: bool = False
+    """Whether the host exits after the fork. The client must adopt orphans."""

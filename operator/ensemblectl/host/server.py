@@ -1,4 +1,7 @@
-"""The host's process: `python -m ensemblectl.host.server`, with the client's socket as its standard input."""
+"""The host's process: `python -m ensemblectl.host.server [MODULE...]`, with the client's socket as its standard input.
+
+It imports the modules before it reads the first request.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,6 @@ import sys
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from multiprocessing.connection import Connection, wait
 from typing import NoReturn
 
@@ -30,6 +32,7 @@ class ForkServer:
     def __init__(self, control: socket.socket) -> None:
         self._control = control
         self._pid = os.getpid()
+        self._client_pid = os.getppid()
         self._channels: dict[int, Connection] = {}
         """By pid. An entry goes when its process is reaped, so no signal can reach a reused pid."""
         self._wakeups, self._wakeup_writer = socket.socketpair()
@@ -58,15 +61,18 @@ class ForkServer:
         request = None
         with suppress(EOFError):  # the client was interrupted
             request = ForkRequest(**json.loads(channel.recv_bytes()))
-            _import_modules(replace(request, modules=(), named=()) if request.forks_first else request)
+            if not request.forks_first:
+                _import_modules(request.modules, request.hidden, request.named)
             pid = os.fork()
             self._channels[pid] = channel
             if pid == 0:
-                self._run_child(request, streams)
+                self._run_child(request, channel, streams)
+            if request.ends_host:
+                os._exit(0)
         for stream in streams:
             os.close(stream)
         if request is not None and request.forks_first:
-            _import_modules(request)
+            _import_modules(request.modules, request.hidden, request.named)
 
     def _reap_processes(self) -> None:
         for pid in list(self._channels):
@@ -76,10 +82,11 @@ class ForkServer:
             with self._channels.pop(pid) as channel, suppress(OSError):  # the client may have closed it
                 channel.send_bytes(b"%d" % os.waitstatus_to_exitcode(status))
 
-    def _run_child(self, request: ForkRequest, streams: Sequence[int]) -> NoReturn:
+    def _run_child(self, request: ForkRequest, channel: Connection, streams: Sequence[int]) -> NoReturn:
         """Run the subcommand, and exit without finalizing the interpreter, which takes long with large libraries."""
         code = 1
         try:
+            self._bind_to_parent(request, channel)
             self._detach_child(request, streams)
             code = _run_subcommand(request.arguments)
         except BaseException:
@@ -90,6 +97,13 @@ class ForkServer:
                 _flush_streams()
             finally:
                 os._exit(code)
+
+    def _bind_to_parent(self, request: ForkRequest, channel: Connection) -> None:
+        """Make a forked process end with the host, or with the client if the host exits."""
+        parent = self._client_pid if request.ends_host else self._pid
+        die_with_parent(parent, signal.SIGTERM if request.is_server else signal.SIGKILL)
+        if request.ends_host:
+            channel.send_bytes(b"%d" % os.getpid())
 
     def _detach_child(self, request: ForkRequest, streams: Sequence[int]) -> None:
         """Give a forked process the state that a new interpreter would have."""
@@ -107,7 +121,6 @@ class ForkServer:
         reseed_libraries()
         if request.is_server:
             os.setpgid(0, 0)
-        die_with_parent(self._pid, signal.SIGTERM if request.is_server else signal.SIGKILL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
 
 
@@ -120,11 +133,11 @@ def _forward_signal(channel: Connection, pid: int) -> None:
     os.kill(pid, number)
 
 
-def _import_modules(request: ForkRequest) -> None:
-    for module in ("ensemble_runtime.__main__", *request.modules):
+def _import_modules(modules: Sequence[str], hidden: Sequence[str] = (), named: Sequence[str] = ()) -> None:
+    for module in modules:
         with suppress(Exception):  # the subcommand repeats the import if it needs the module, and reports the error
-            preload([module], request.hidden)
-    preload_libraries(request.named)
+            preload([module], hidden)
+    preload_libraries(named)
     _flush_streams()  # a child would write the buffered text among its results
     gc.freeze()  # the collector would otherwise write into pages that all children share
 
@@ -150,7 +163,9 @@ def main() -> None:
     set_thread_defaults()
     trust_private_authorities()
     reduce_garbage_collection()
-    ForkServer(socket.socket(fileno=os.dup(0))).run()
+    server = ForkServer(socket.socket(fileno=os.dup(0)))
+    _import_modules(["ensemble_runtime.__main__", *sys.argv[1:]])
+    server.run()
 
 
 if __name__ == "__main__":

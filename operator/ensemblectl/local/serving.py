@@ -59,12 +59,14 @@ class RuntimeProcess:
         log_level: str = "WARNING",
         updates: Path | None = None,
         tuning: Tuning = Tuning.BEFORE_SERVING,
+        is_last: bool = False,
     ) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
         Args:
             log: The file descriptor for the runtime's output. In a notebook, `sys.stderr` may have none.
             updates: The file that will hold an `Update`. Its folder also gets copies of each version's local files.
+            is_last: See `start_subcommand`.
         """
         self._config = config
         host = config.listen.host
@@ -87,6 +89,7 @@ class RuntimeProcess:
             log_level=log_level,
             variables=variables,
             stop_seconds=stop_seconds,
+            is_last=is_last,
         )
         self._cleanup = ExitStack()
         self._process = self._cleanup.enter_context(subcommand)

@@ -96,7 +96,7 @@ def serve_manifest(
         level = "INFO" if verbose else "WARNING"
         tuning = Tuning.WHILE_SERVING if quick else Tuning.BEFORE_SERVING
         runtime = cleanup.enter_context(
-            RuntimeProcess(deployment.config, log=log, log_level=level, updates=updates, tuning=tuning)
+            RuntimeProcess(deployment.config, log=log, log_level=level, updates=updates, tuning=tuning, is_last=True)
         )
         runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
         timer.end(Stage.LOADING)
