@@ -18,8 +18,7 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from ensemble_runtime.commands.base import CACHE, Command, parse_request
-from ensemble_runtime.commands.table import BUILT_IN_COMMANDS, PLUGIN_COMMANDS, SERVE
-from ensemble_runtime.config.base import build_deferred_schemas
+from ensemble_runtime.commands.table import BUILT_IN_COMMANDS, PLUGIN_COMMANDS
 from ensemble_runtime.errors import EnsembleError, ManifestError
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
@@ -101,8 +100,6 @@ def _bind_handler(command: Command[Any, Any], options: argparse.Namespace) -> pa
     """Import the handler, and give it the options and the request."""
     keywords = {option.keyword: getattr(options, option.keyword) for option in command.options}
     handler = partial(pkgutil.resolve_name(command.handler), **keywords)
-    if command is SERVE:
-        build_deferred_schemas()  # the forked processes share them, and no request waits for one
     if command.request is NoneType:
         return handler
     try:

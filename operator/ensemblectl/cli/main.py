@@ -1506,7 +1506,7 @@ def main() -> None:
         # The server's imports decide the time of its first response, and parsing the options alone takes 0.1 s.
         from ensemblectl.host.pool import HOSTS
 
-        HOSTS.start_host(["ensemble_runtime.gateway.server"])
+        HOSTS.start_host(["ensemble_runtime.gateway.command"])
     run(app, "ensemblectl")
 
 

@@ -7,18 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from urllib.parse import unquote
 
 from pydantic import BaseModel
 
 from ensemble_runtime.commands.base import Command
+from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import Device, DeviceKind, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, has_magic, list_format_modules
 from ensemble_runtime.config.model_description import DescriptionRequest
-from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, can_run_in_place
 from ensemble_runtime.saved_objects import list_saved_libraries, may_hold_estimator
 from ensemble_runtime.storage.named_libraries import list_named_libraries
+from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
 from ensemblectl.host.libraries import Libraries
 
 _Part = TypeVar("_Part")
@@ -42,8 +44,9 @@ def find_libraries(command: Command[Any, Any], request: BaseModel | None) -> Lib
     sources = _list_sources(request)
     transforms = list(_find_parts(request, TransformSpec))
     modules = [command.handler.partition(":")[0], *command.preload]
+    runs_in_place = command is SERVE and can_run_in_place(cast("Transformable", request))
     for source in sources:
-        modules += _list_source_modules(source)
+        modules += _list_library_modules(source) if runs_in_place else _list_source_modules(source)
     for transform in transforms:
         modules += _list_transform_modules(transform)
     needs_sklearn = bool(transforms) or _needs_sklearn(command, sources)
@@ -106,6 +109,14 @@ def _list_source_modules(source: ModelSource) -> tuple[str, ...]:
     if source.format == ModelFormat.SKLEARN and source.uri.startswith("file://"):
         modules += list_saved_libraries(_get_path(source))
     return modules
+
+
+def _list_library_modules(source: ModelSource) -> tuple[str, ...]:
+    """Leave out the backend and the engines of a tabular member, which the program server imports for all workers."""
+    modules = _list_source_modules(source)
+    if not format_info(source.format).is_tabular:
+        return modules
+    return tuple(module for module in modules if module.partition(".")[0] in FORK_SAFE_PACKAGES)
 
 
 def _list_transform_modules(transform: TransformSpec) -> tuple[str, ...]:

@@ -163,7 +163,10 @@ class AdoptedProcess(HostedProcess):
         deadline = time.monotonic() + (seconds or 0)
         self._receive_pid(seconds)
         while self._pid is not None and self._exit_code is None:
-            exited, status = os.waitpid(self._pid, 0 if seconds is None else os.WNOHANG)
+            try:
+                exited, status = os.waitpid(self._pid, 0 if seconds is None else os.WNOHANG)
+            except ChildProcessError:  # this process ignores SIGCHLD, so the status is lost
+                exited, status = self._pid, 0
             if exited:
                 self._exit_code = os.waitstatus_to_exitcode(status)
             elif time.monotonic() >= deadline:
@@ -186,5 +189,5 @@ class AdoptedProcess(HostedProcess):
     def _send_signal(self, number: int) -> None:
         self._host.kill()  # it may still be importing
         self._receive_pid(None)
-        if self._pid is not None and self._exit_code is None:
+        if self._pid is not None and self.wait(0) is None:
             os.kill(self._pid, number)

@@ -55,7 +55,7 @@ _PROFILER = ("ensemble_runtime.profiling.profiler",)
 # Each entry has the name, the help and the handler on its first line, and the request and the result on its second.
 # fmt: off
 SERVE = Command(
-    "serve", "serve a runtime configuration until stopped", "ensemble_runtime.gateway.server:serve_config",
+    "serve", "serve a runtime configuration until stopped", "ensemble_runtime.gateway.command:serve_config",
     RuntimeConfig, NoneType, (CACHE, _FETCHED, _UPDATES, _TERMINATION_MESSAGE), forks=True,
 )
 FETCH: Command[FetchRequest, FetchedFile | FetchProgress] = Command(

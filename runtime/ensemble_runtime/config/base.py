@@ -56,13 +56,6 @@ class Schema(BaseModel):
     )
 
 
-def build_deferred_schemas(base: type[Schema] = Schema) -> None:
-    """Build the validators and serializers of all imported models now, instead of on their first use."""
-    for model in base.__subclasses__():
-        model.model_rebuild(raise_errors=False)  # a model with an unresolved forward reference stays deferred
-        build_deferred_schemas(model)
-
-
 def optional(description: str, **constraints: Any) -> Any:
     """Return a field that defaults to None and is then omitted from every dump, so that it changes no hash."""
     return Field(None, description=description, exclude_if=lambda value: value is None, **constraints)

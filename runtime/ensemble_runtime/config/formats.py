@@ -17,6 +17,10 @@ BACKENDS_GROUP = "ensembles.backends"
 """Entry-point group of `ModelBackend` classes; an entry's name is the value of `model.format`."""
 FORMATS_GROUP = "ensembles.formats"
 """Entry-point group in which a plug-in may register a `FormatInfo` under its backend's name."""
+SAMPLES_FORMAT = "Samples"
+"""The format under which a samples file is fetched like a model. No backend loads it."""
+FILE_FORMAT = "TransformFile"
+"""The format under which a transform's file is fetched like a model. No backend loads it."""
 
 
 def canonical_format(name: str) -> str:
@@ -152,6 +156,8 @@ def format_info(name: str) -> FormatInfo:
 
     A plug-in that registers no `FormatInfo`, or is not installed here, gets the defaults and its name as the suffix.
     """
+    if name in (SAMPLES_FORMAT, FILE_FORMAT):  # a search for plug-ins would read the metadata of every package
+        return FormatInfo(suffixes=())
     return _BUILT_IN.get(name) or _plugin_info(name)
 
 

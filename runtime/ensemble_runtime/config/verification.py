@@ -12,10 +12,8 @@ from pydantic import Field, StringConstraints
 
 from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.config.base import ObjectName, OutputKind, Predictions, Schema, Sha256, optional
+from ensemble_runtime.config.formats import SAMPLES_FORMAT
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
-
-SAMPLES_FORMAT = "Samples"
-"""The format under which a samples file is fetched like a model. No backend loads it."""
 
 SAMPLES_KEY = "spec.verification"
 """The key of the samples file among the members' fetched files. No member can have this name."""

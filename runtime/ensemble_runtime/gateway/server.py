@@ -8,26 +8,21 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import resource
 import signal
 import socket
 import ssl
 import sys
 from collections.abc import Callable
-from importlib import import_module
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import uvloop
 from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig, Serving
-from ensemble_runtime.devices import discovery
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Lease, Pipeline
-from ensemble_runtime.errors import ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.gateway import limits
-from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate, read_keys
+from ensemble_runtime.gateway.auth import ServerCertificate
 from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
 from ensemble_runtime.gateway.http.backlog import Acceptor
@@ -42,8 +37,6 @@ from ensemble_runtime.gateway.updates import VersionWatcher
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.gateway_tables import GatewayTables
-from ensemble_runtime.storage.upload import check_destination
-from ensemble_runtime.supervise import supervisor
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
@@ -304,41 +297,6 @@ async def _sweep_periodically(ports: list[HttpPort], record_heartbeat: Callable[
         refresh_date_header()
         for port in ports:
             port.sweep()
-
-
-def serve_config(config: RuntimeConfig, cache: Path, fetched: bool, updates: Path | None, **_: object) -> int:
-    """Serve until stopped, and return the exit code."""
-    # Containers start with a soft limit of 1,024 descriptors, too few for many members or clients.
-    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    validate_serving_files(config.serving)
-    config = config.model_copy(
-        update={"devices": discovery.resolve_slots(config.devices, discovery.required_memory(config))}
-    )
-    try:
-        return supervisor.run(config, cache, serve_until_stopped, updates)
-    except ModelNotCachedError as error:
-        if not fetched:
-            raise
-        raise ModelEvictedError(f"evicted from the cache after it was fetched: {error}") from error
-
-
-def validate_serving_files(serving: Serving) -> None:
-    """Fail early on problems that would otherwise crash-loop the gateway.
-
-    Raises:
-        ManifestError: The certificate or the API keys cannot be read, or the prediction log cannot be written.
-        ModuleNotFoundError: The tracing packages are not installed.
-    """
-    if serving.tls is not None:
-        ServerCertificate(serving.tls)
-    if serving.api_keys is not None:
-        ApiKeyStore(serving.api_keys)
-        read_keys(Path(serving.api_keys.file or ""))  # a server does not start without any key
-    if serving.tracing is not None:
-        import_module("opentelemetry.exporter.otlp.proto.http")
-    if serving.prediction_log is not None:
-        check_destination(serving.prediction_log.uri)
 
 
 def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners, gateway: int) -> int:

@@ -28,8 +28,7 @@ from pathlib import Path
 from typing import IO
 
 from ensemble_runtime.config import Member, ModelSource
-from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.transforms.spec import FILE_FORMAT
+from ensemble_runtime.config.formats import FILE_FORMAT, format_info
 from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri

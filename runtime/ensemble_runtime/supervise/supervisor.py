@@ -124,13 +124,20 @@ def _check_versions(config: RuntimeConfig, models: dict[str, FetchedModel]) -> N
         logger.warning("%s, so the predictions may be wrong; %s", mismatch, REMEDY)
 
 
-def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path | None = None) -> int:
+def run(
+    config: RuntimeConfig,
+    cache: Path,
+    gateway: GatewayMain,
+    updates: Path | None = None,
+    prepare_gateway: Callable[[], None] | None = None,
+) -> int:
     """Serve an ensemble until SIGTERM or SIGINT.
 
     Args:
         cache: Folder for fetched models.
         gateway: Entry point of the gateway processes.
         updates: A file to watch for in-place updates; see `config.updates`.
+        prepare_gateway: Called before the first gateway is forked, while the first children load their libraries.
 
     Returns:
         0 after a graceful shutdown.
@@ -151,7 +158,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
     models = fetch_models(config, cache)  # kept until the end: a restarted process loads its model again
     arena = Arena.create(config)
     retain_freed_memory()
-    supervisor = Supervisor(arena, models, listeners, gateway, updater)
+    supervisor = Supervisor(arena, models, listeners, gateway, updater, prepare_gateway)
     try:
         return supervisor.run()
     finally:
@@ -180,9 +187,11 @@ class Supervisor:
         listeners: Listeners,
         gateway: GatewayMain,
         updater: Updater | None = None,
+        prepare_gateway: Callable[[], None] | None = None,
     ) -> None:
         config, geometry = arena.config, arena.geometry
         self.arena, self.models, self.listeners, self.gateway, self.updater = arena, models, listeners, gateway, updater
+        self._prepare_gateway = prepare_gateway
         self.doorbells = Doorbells.create(
             len(geometry.processes), geometry.gateways, geometry.polling(config), arena.transforms.count
         )
@@ -198,7 +207,7 @@ class Supervisor:
         forks_workers = runs_records(config) and not config.has_gpu_workers  # CUDA does not survive a fork
         self._program_servers = list(map(ProgramServer, range(WORKER_SETS))) if forks_workers else []
         programs = [server.role for server in self._program_servers]
-        roles = [*programs, COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
+        roles = [*programs, COMBINER, *map(str, processes), *self._transform_workers, *self._gateways]
         self._uses_fork_server = any(map(self._from_fork_server, processes)) and not config.in_place
         if self._uses_fork_server:
             roles = [FORK_SERVER, *roles, SPARE_FORK_SERVER]
@@ -391,6 +400,9 @@ class Supervisor:
             self.arena.service_pids[self.arena.services.index(role)] = pid
 
     def _fork(self, role: str) -> int:
+        if role in self._gateways and self._prepare_gateway is not None:
+            self._prepare_gateway()
+            self._prepare_gateway = None
         theirs: socket.socket | None = None
         if role == FORK_SERVER:
             self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -21,6 +21,7 @@ from support.warm_start.client import Launch, WarmStarter
 _RUNTIME = (
     "ensemble_runtime.commands.table",
     "ensemble_runtime.handlers",
+    "ensemble_runtime.gateway.command",
     "ensemble_runtime.gateway.server",
     "ensemble_runtime.profiling.profiler",
     "ensemble_runtime.backends.onnx.model",
@@ -138,6 +139,13 @@ def _run_module(module: str) -> int:
     return 0
 
 
+def _build_schemas(base: type) -> None:
+    """Build the validators of all imported models, which each program would otherwise do on their first use."""
+    for model in base.__subclasses__():
+        model.model_rebuild(raise_errors=False)  # a model with an unresolved forward reference stays deferred
+        _build_schemas(model)
+
+
 def main(name: str, descriptor: str) -> None:
     # The programs call this themselves, before their imports. A fork gets the environment of its launch instead.
     import_module("ensemble_runtime.util.thread_defaults").set_thread_defaults()
@@ -145,7 +153,7 @@ def main(name: str, descriptor: str) -> None:
     gc.disable()
     for module in MODULES[name]:
         import_module(module)
-    import_module("ensemble_runtime.config.base").build_deferred_schemas()
+    _build_schemas(import_module("ensemble_runtime.config.base").Schema)
     gc.freeze()
     gc.enable()
 

@@ -10,9 +10,10 @@ from pydantic import BaseModel
 
 from ensemble_operator.api.ensemble import MemberSpec
 from ensemble_runtime.config import ModelSource, Predictions
+from ensemble_runtime.config.formats import FILE_FORMAT
 from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.config.transforms.spec import FILE_FORMAT, TransformFile
+from ensemble_runtime.config.transforms.spec import TransformFile
 from ensemble_runtime.functions.result_values import is_whole_result
 from ensemble_runtime.functions.values import has_names
 from ensemble_runtime.storage.cache import fetch

@@ -10,6 +10,7 @@ from pydantic import Field, StringConstraints, ValidationError, WithJsonSchema
 
 from ensemble_runtime.config.base import Hosting, Name, ObjectName, Schema, Sha256, optional
 from ensemble_runtime.config.combination import Combination, FieldError
+from ensemble_runtime.config.formats import FILE_FORMAT
 from ensemble_runtime.config.member import Member, ModelSource, Pin, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.rules import TRANSFORM_RULE
@@ -28,8 +29,6 @@ MAX_FILES = 132
 _MAX_LISTED_ROLES = 6
 BUDGET_BODIES = 4
 """A gateway's memory for the items of all requests, as a multiple of `serving.maxBodyMib`."""
-FILE_FORMAT = "TransformFile"
-"""The format under which a transform's file is fetched like a model. No backend loads it."""
 
 _ANY_VALUE: dict[str, Any] = {"nullable": True, "x-kubernetes-preserve-unknown-fields": True}
 _Options = Annotated[dict[str, Any], WithJsonSchema({"type": "object", "additionalProperties": _ANY_VALUE})]
