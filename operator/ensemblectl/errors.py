@@ -1,6 +1,7 @@
 """Errors of the client and of local serving, each with its own exit code."""
 
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.process import describe_exit
 
 
 class ServerUnreachableError(EnsembleError):
@@ -24,7 +25,7 @@ class RuntimeEndedError(EnsembleError):
     """The runtime process exited unexpectedly. Carries its exit code; its message is already on stderr."""
 
     def __init__(self, code: int) -> None:
-        super().__init__(f"the runtime exited with code {code}; see its error above")
+        super().__init__(f"the runtime {describe_exit(code)}" + ("; see its error above" if code > 0 else ""))
         self.exit_code = code if code > 0 else 1
 
 

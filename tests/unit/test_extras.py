@@ -15,10 +15,12 @@ from onnx import TensorProto, helper
 
 from ensemble_runtime.backends.onnx import session
 from ensemble_runtime.commands.table import DEVICES
+from ensemble_runtime.config import Listen
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import EXTRAS
 from ensemblectl.host.client import run_runtime_command
+from support.stepped_pipeline import make_config
 
 ROOT = Path(__file__).parents[2]
 MODULES = {
@@ -57,8 +59,10 @@ def test_a_command_names_the_extra_that_it_lacks(entry: str, module: str, extra:
     assert f"{module} is not installed; {suggest_extras(extra)}" in done.stderr
 
 
-def test_runtime_names_missing_extra() -> None:
-    absent = "import sys; sys.modules['uvloop'] = None; sys.argv = ['x', 'serve', '/dev/null']"
+def test_runtime_names_missing_extra(tmp_path: Path) -> None:
+    config = make_config().model_copy(update={"listen": Listen(host="127.0.0.1", port=0)})
+    (file := tmp_path / "config.json").write_text(config.model_dump_json(by_alias=True))
+    absent = f"import sys; sys.modules['uvloop'] = None; sys.argv = ['x', 'serve', '{file}']"
     done = run(f"{absent}; from ensemble_runtime.__main__ import main; sys.exit(main())")
     assert done.returncode == 1 and f"uvloop is not installed; {suggest_extras('runtime')}" in done.stderr
 

@@ -144,6 +144,15 @@ assert None not in sys.modules.values()
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.lengthy
+def test_supervisor_can_fork_before_the_http_server_is_imported() -> None:
+    program = "import sys, ensemble_runtime.__main__, ensemble_runtime.gateway.command; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+
+    assert "ensemble_runtime.supervise.supervisor" in modules
+    assert {"aiohttp", "fsspec", "prometheus_client", "uvloop"}.isdisjoint(modules)
+
+
 @pytest.mark.parametrize(("allow_pickle", "needs_skops"), [([True], False), ([False], True), ([True, False], True)])
 def test_skops_is_preloaded_unless_all_estimators_are_pickles(allow_pickle: list[bool], needs_skops: bool) -> None:
     sources = [ModelSource(uri="file:///m", format="SKLearn", allow_pickle=each) for each in allow_pickle]

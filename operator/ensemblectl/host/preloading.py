@@ -44,7 +44,7 @@ def find_libraries(command: Command[Any, Any], request: BaseModel | None) -> Lib
     sources = _list_sources(request)
     transforms = list(_find_parts(request, TransformSpec))
     modules = [command.handler.partition(":")[0], *command.preload]
-    runs_in_place = command is SERVE and can_run_in_place(cast("Transformable", request))
+    runs_in_place = command is SERVE and bool(transforms) and can_run_in_place(cast("Transformable", request))
     for source in sources:
         modules += _list_library_modules(source) if runs_in_place else _list_source_modules(source)
     for transform in transforms:
