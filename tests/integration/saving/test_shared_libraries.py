@@ -35,10 +35,11 @@ class Scaler:
         self.factor = factor
 
     def __call__(self, frame):
-        if os.path.exists({trigger!r}):
-            os.remove({trigger!r})
-            os._exit(1)
-        return self.factor * frame["a"].to_numpy()
+        try:
+            os.remove({trigger!r})  # only one of the members' processes succeeds
+        except FileNotFoundError:
+            return self.factor * frame["a"].to_numpy()
+        os._exit(1)
 """
 
 
