@@ -27,7 +27,6 @@ from ensemble_runtime.config.base import (
     Schema,
     Sha256,
     Spread,
-    TensorName,
     TruncationSide,
 )
 from ensemble_runtime.config.combination import Cascade, Combination
@@ -39,11 +38,9 @@ from ensemble_runtime.config.member import (
     Partition,
     TensorSpec,
     Truncation,
-    with_short_labels,
 )
 from ensemble_runtime.config.runtime_config import (
     IN_FLIGHT,
-    LONG_BATCH_SECONDS,
     Cell,
     Device,
     Listen,
@@ -52,11 +49,10 @@ from ensemble_runtime.config.runtime_config import (
     Shard,
     core_count,
 )
-from ensemble_runtime.config.serving import ApiKeys, Quorum, Serving, Tls, Tracing
+from ensemble_runtime.config.serving import ApiKeys, Serving, Tls, Tracing
 
 __all__ = [
     "IN_FLIGHT",
-    "LONG_BATCH_SECONDS",
     "MAX_DIMENSIONS",
     "MAX_MEMBERS",
     "ApiKeys",
@@ -86,7 +82,6 @@ __all__ = [
     "PartitionObjective",
     "Precision",
     "Predictions",
-    "Quorum",
     "Remote",
     "Rule",
     "RuntimeConfig",
@@ -96,12 +91,10 @@ __all__ = [
     "Sha256",
     "Shard",
     "Spread",
-    "TensorName",
     "TensorSpec",
     "Tls",
     "Tracing",
     "Truncation",
     "TruncationSide",
     "core_count",
-    "with_short_labels",
 ]
