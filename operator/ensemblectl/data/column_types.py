@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.tables.csv_tables import CsvReader
-from ensemble_runtime.tables.parsing import MISSING_VALUES, Warn, ignore_warning, parse_number
+from ensemble_runtime.tables.parsing import MISSING_VALUES, Warn, ignore_warning, warn_of_stray_text
 from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
 from ensemblectl.data.readers.arrow_tables import ArrowReader
 from ensemblectl.data.readers.formats import TextFormat
@@ -59,10 +59,8 @@ def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn:
 def _warn_of_doubtful_text(name: str, values: Sequence[str | None], warn: Warn) -> None:
     """Report a column that is taken as text although it seems to hold numbers or dates."""
     texts = [text for text in values if text is not None and text.lower() not in MISSING_VALUES]
-    others = [text for text in texts if all(parse_number(text, mark) is None for mark in ".,")]
-    if others and 2 * len(others) <= len(texts):
-        warn(f"warning: column '{name}' holds numbers, but is taken as text because of '{others[0][:40]}'")
-    elif texts and all(map(_OTHER_DATE.match, texts)):
+    warn_of_stray_text(name, texts, warn)
+    if texts and all(map(_OTHER_DATE.match, texts)):
         warn(f"warning: column '{name}' is taken as text, because a date such as '{texts[0][:40]}' is not in ISO 8601")
 
 

@@ -16,7 +16,7 @@ from ensemble_runtime.tables.batches import Array, Batch, Selection, TableReader
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.csv_tables import CsvReader
 from ensemble_runtime.tables.decoding import decode_lines
-from ensemble_runtime.tables.parsing import NULL_WORDS, Warn, ignore_warning, parse_column
+from ensemble_runtime.tables.parsing import NULL_WORDS, Warn, ignore_warning, parse_column, warn_of_stray_text
 
 
 @dataclass(frozen=True)
@@ -88,8 +88,10 @@ def read_csv_records(
     unknown = set(names) - words.keys() - numbers
     untyped = [name for name in names if name not in words]
     texts, floats = _find_types(reader.read(Selection(untyped, may_be_text=unknown.__contains__)))
+    for name in filter(unknown.__contains__, texts):
+        warn_of_stray_text(name, texts[name], warn)
+        words[name] = tuple(NULL_WORDS)
 
-    words |= dict.fromkeys(texts & unknown, tuple(NULL_WORDS))
     selection = Selection(names, is_text=words.__contains__, is_typed=words.__contains__, literal_values=words)
     for batch in open_reader(warn).read(selection):
         columns = dict(batch.columns)
@@ -101,13 +103,13 @@ def read_csv_records(
         yield _to_record_batch(replace(batch, columns=columns))
 
 
-def _find_types(batches: Iterable[Batch]) -> tuple[set[str], set[str]]:
-    """Return the columns that have text in some batch, and those that have floats."""
-    texts = set()
+def _find_types(batches: Iterable[Batch]) -> tuple[dict[str, Array], set[str]]:
+    """Return the columns that have text, each with the cells of its first such batch, and those that have floats."""
+    texts: dict[str, Array] = {}
     floats = set()
     for name, column in chain.from_iterable(batch.columns.items() for batch in batches):
         if column.dtype == object:
-            texts.add(name)
+            texts.setdefault(name, column)
         elif column.dtype.kind == "f" and not np.isnan(column).all():
             floats.add(name)
     return texts, floats

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -117,6 +117,14 @@ def parse_number(text: str, decimal: str) -> int | float | None:
     if fraction is None and exponent is None and len(digits) <= _MAX_INTEGER_DIGITS:
         return int(digits)
     return float(f"{digits}.{fraction or '0'}e{exponent or '0'}")
+
+
+def warn_of_stray_text(name: str, cells: Iterable[str | None], warn: Warn) -> None:
+    """Report a column that is taken as text although most of its cells are numbers."""
+    texts = [text for text in cells if text is not None and text.lower() not in MISSING_VALUES]
+    others = [text for text in texts if all(parse_number(text, mark) is None for mark in ".,")]
+    if others and 2 * len(others) <= len(texts):
+        warn(f"warning: column '{name}' holds numbers, but is taken as text because of '{others[0][:40]}'")
 
 
 def no_text_columns(_: str) -> bool:

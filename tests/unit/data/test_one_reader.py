@@ -196,6 +196,12 @@ def test_column_has_one_type_in_all_batches():
     )
 
 
+def test_save_reports_the_cell_that_makes_a_column_text(tmp_path, capsys):
+    read_for_save(write(tmp_path, "price,postcode\n1.5,01234\n#DIV/0!,20095\n2,00501\n"))
+    warnings = capsys.readouterr().err
+    assert "#DIV/0!" in warnings and "postcode" not in warnings
+
+
 def test_sample_overrides_the_types_of_cells():
     known = KnownColumns(texts={"postcode": (), "country": ["NA"]}, numbers=["month"])
     assert read_csv_request(b"Postcode,country,month\n20095,NA,01\nNA,NULL,#REF!\n", "body", 2, known=known) == [
