@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.parsing import Warn, compose_accents, parse_number
+from ensemble_runtime.tables.parsing import Warn, compose_accents, is_number, parse_number
 
 HEAD_LINES = 200
 """The number of lines that `find_header` needs."""
@@ -97,7 +97,7 @@ def _name_columns(header: _Row, width: int, source: str) -> list[str]:
         raise DataError(f"{place} is not text; save the file as UTF-8", "its encoding, e.g. --encoding utf-16-le")
     if all(parse_number(text, ".") is not None for text in texts) and not _is_index_sequence(texts):
         raise DataError(f"{place} is all numbers; add a header line with column names")
-    repeated = [text for text, count in Counter(texts).items() if text and count > 1]
+    repeated = [text for text, count in Counter(filter(None, texts)).items() if count > 1]
     if repeated:
         raise DataError(f"{source}: two columns are named '{' '.join(repeated[0].split())}'; rename one")
     return [text or f"column {i + 1}" for i, text in enumerate(texts)]
@@ -129,12 +129,7 @@ def _detect_delimiter(lines: Sequence[str], source: str) -> str:
 def _splits_header(rows: list[list[str]]) -> bool:
     """Return whether the delimiter also splits the header: below a one-column header, 1,5 is one number."""
     first = next(i for i, row in enumerate(rows) if len(row) > 1)
-    return first == 0 or any(not _is_number(cell) for cell in rows[first])
-
-
-def _is_number(cell: str) -> bool:
-    """Return whether a cell is a number with either decimal mark."""
-    return any(parse_number(cell.strip(), mark) is not None for mark in ".,")
+    return first == 0 or any(not is_number(cell.strip()) for cell in rows[first])
 
 
 def _is_index_sequence(texts: list[str]) -> bool:

@@ -46,12 +46,13 @@ class Rows:
 
 def join_rows(parts: Sequence[Rows]) -> Rows:
     """Concatenate rows, without copying their cells."""
-    return Rows(
-        import_arrow().concat_tables([part.cells for part in parts]),
-        np.concatenate([part.numbers for part in parts]),
-        np.concatenate([part.lines for part in parts]),
-        {number: reason for part in parts for number, reason in part.errors.items()},
-    )
+    cells = import_arrow().concat_tables([part.cells for part in parts])
+    numbers = np.concatenate([part.numbers for part in parts])
+    lines = np.concatenate([part.lines for part in parts])
+    errors: dict[int, str] = {}
+    for part in parts:
+        errors.update(part.errors)
+    return Rows(cells, numbers, lines, errors)
 
 
 class _Block(NamedTuple):

@@ -23,6 +23,7 @@ from ensemble_runtime.tables.parsing import (
     Warn,
     compose_accents,
     ignore_warning,
+    is_number,
     no_text_columns,
     parse_column,
     parse_number,
@@ -182,6 +183,8 @@ def _holds_text(column: Column, numbers: PlainNumbers | None) -> bool:
         return True
     if numbers is not None:
         return False
+    if len(column) > _SAMPLE_ROWS and _holds_text(column[:_SAMPLE_ROWS], None):  # most text shows at once
+        return True
     texts = _list_texts(column.unique())
-    words = [text for text in texts if parse_number(text, ".") is None and parse_number(text, ",") is None]
+    words = [text for text in texts if not is_number(text)]
     return parse_column(words).dtype == object

@@ -35,7 +35,7 @@ class RecordBatch:
 
 @dataclass(frozen=True)
 class KnownColumns:
-    """What a sample has shown about the columns, which a CSV file does not record. Others get their cells' type."""
+    """The types that a sample has shown, which a CSV file does not record. Others get their cells' type."""
 
     texts: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The columns that stay text even if all cells are digits, each with the words such as NA that are not null."""

@@ -119,10 +119,15 @@ def parse_number(text: str, decimal: str) -> int | float | None:
     return float(f"{digits}.{fraction or '0'}e{exponent or '0'}")
 
 
+def is_number(text: str) -> bool:
+    """Return whether a cell is missing, or a number with either decimal mark."""
+    return any(parse_number(text, mark) is not None for mark in ".,")
+
+
 def warn_of_stray_text(name: str, cells: Iterable[str | None], warn: Warn) -> None:
     """Report a column that is taken as text although most of its cells are numbers."""
     texts = [text for text in cells if text is not None and text.lower() not in MISSING_VALUES]
-    others = [text for text in texts if all(parse_number(text, mark) is None for mark in ".,")]
+    others = [text for text in texts if not is_number(text)]
     if others and 2 * len(others) <= len(texts):
         warn(f"warning: column '{name}' holds numbers, but is taken as text because of '{others[0][:40]}'")
 

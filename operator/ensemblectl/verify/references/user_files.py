@@ -108,7 +108,7 @@ def _read_csv(file: DataFile, lines: Iterator[str], inputs: Sequence[TensorSpec]
 
 
 def _parse_localized_numbers(frame: Any, cells: Any, decimal: str | None) -> dict[str, Array]:
-    """Return the columns with decimal commas or thousands separators, which pandas reads only if it is told."""
+    """Return the columns with decimal commas or thousands separators, which pandas reads only with options."""
 
     def parse(names: Iterable[str], mark: str) -> dict[str, Array]:
         columns = {}
