@@ -22,7 +22,6 @@ _NO_DELIMITER = "\x1f"
 """The delimiter of a file with one column; it does not occur in text."""
 _EXCEL_HINT = re.compile(r'"?sep=([\t !#-~])"?[,;\t]*[\r\n]')
 _MAX_CELL_CHARACTERS = 2**24
-_MAX_COLUMNS = 2**18
 
 
 @dataclass(frozen=True)
@@ -45,11 +44,11 @@ class _Row(NamedTuple):
     """The number of cells up to the last one that is not empty."""
 
 
-def find_header(lines: Sequence[str], source: str, warn: Warn) -> Header:
+def find_header(lines: Sequence[str], source: str, warn: Warn, max_columns: int) -> Header:
     """Return the layout of the table that begins with these lines. `warn` receives each title that is skipped.
 
     Raises:
-        DataError: The header is missing, or the delimiter is ambiguous.
+        DataError: The header is missing or too wide, or the delimiter is ambiguous.
     """
     csv.field_size_limit(max(csv.field_size_limit(), _MAX_CELL_CHARACTERS))
     hint = _EXCEL_HINT.match(lines[0]) if lines else None
@@ -67,7 +66,10 @@ def find_header(lines: Sequence[str], source: str, warn: Warn) -> Header:
         warn(f"{source}: skipped line {title.last_line} as a title: {title.cells[0][:60]}")
 
     header = rows[0]
-    names = _name_columns(header, max(header.width, usual_width), source)
+    width = min(max(header.width, usual_width), len(header.cells))
+    if width > max_columns:
+        raise DataError(f"{source}: got {width:,} columns, expected at most {max_columns:,}; remove the unused ones")
+    names = _name_columns(header, width, source)
     is_pandas_index = not header.cells[0] and all(row.cells[0] == str(i) for i, row in enumerate(rows[1:]))
     is_padded = f"{delimiter} " in lines[header.last_line - 1]
     return Header(delimiter, [None, *names[1:]] if is_pandas_index else names, header.last_line, is_padded)
@@ -91,8 +93,6 @@ def _split_lines(lines: Sequence[str], delimiter: str, source: str) -> list[_Row
 def _name_columns(header: _Row, width: int, source: str) -> list[str]:
     place = f"{source}: line {header.last_line}"
     texts = list(map(compose_accents, header.cells[:width]))
-    if len(texts) > _MAX_COLUMNS:
-        raise DataError(f"{place}: got {len(texts):,} columns, expected at most {_MAX_COLUMNS:,}; use a .npy file")
     if any("\0" in text for text in texts):
         raise DataError(f"{place} is not text; save the file as UTF-8", "its encoding, e.g. --encoding utf-16-le")
     if all(parse_number(text, ".") is not None for text in texts) and not _is_index_sequence(texts):

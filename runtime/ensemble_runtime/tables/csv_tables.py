@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.arrow_arrays import Column, match_cells
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader, read_columns
@@ -32,9 +34,19 @@ from ensemble_runtime.tables.table_schema import TableSchema
 
 Array = NDArray[Any]
 
+_MAX_FILE_COLUMNS = 2**18
+_SPARE_REQUEST_COLUMNS = 2**12
 _SAMPLE_ROWS = 100
 _CODE = r"^\s*(0\d+|\d{20,})\s*$"
 """Digits that a number would not keep, such as the postal code 01234."""
+
+
+def limit_request_columns(inputs: Sequence[TensorSpec]) -> int:
+    """Return the number of columns that a request may have. Each costs about 14 KiB, even if it is not used."""
+    count = _SPARE_REQUEST_COLUMNS
+    for tensor in inputs:
+        count += math.prod(size if size >= 0 else tensor.max_length or 1 for size in tensor.shape)
+    return min(count, _MAX_FILE_COLUMNS)
 
 
 def read_table(
@@ -44,6 +56,7 @@ def read_table(
     is_text: TextColumns = no_text_columns,
     warn: Warn = ignore_warning,
     schema: TableSchema | None = None,
+    max_columns: int = _MAX_FILE_COLUMNS,
 ) -> dict[str, Array]:
     """Parse a table into its columns by name.
 
@@ -54,11 +67,14 @@ def read_table(
         is_text: Selects the columns to keep as text, if there is no `schema`.
         warn: Receives a message for each line that is skipped.
         schema: Selects the columns to parse; by default all.
+        max_columns: The limit on the width of the table.
 
     Raises:
         DataError: The table is malformed or ambiguous; the message says how to resolve the ambiguity.
     """
-    reader = CsvReader(iter(io.StringIO(text, newline="")), source, decimal, warn, is_streamed=False)
+    reader = CsvReader(
+        iter(io.StringIO(text, newline="")), source, decimal, warn, is_streamed=False, max_columns=max_columns
+    )
     selection = schema.select(reader) if schema else Selection(reader.names, is_text=is_text)
     return read_columns(reader, selection)
 
@@ -75,14 +91,15 @@ class CsvReader(TableReader):
         *,
         is_streamed: bool,
         max_rows: int | None = None,
+        max_columns: int = _MAX_FILE_COLUMNS,
     ) -> None:
-        """Read the header and the first batch. `max_rows` is the limit of a request."""
+        """Read the header and the first batch. `max_rows` and `max_columns` are the limits of a request."""
         self._max_rows = max_rows
         self.source = source
         self._decimal = decimal
         self._warn = warn
         head = list(islice(lines, HEAD_LINES))
-        self._header = find_header(head, source, warn)
+        self._header = find_header(head, source, warn, max_columns)
         self._indices = {name: i for i, name in enumerate(self._header.names) if name is not None}
         self.names = list(self._indices)
         self._batches = RowSplitter(self._header, source, warn).split(chain(head[self._header.last_line :], lines))

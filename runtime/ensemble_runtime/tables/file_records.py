@@ -14,7 +14,7 @@ import numpy as np
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.batches import Array, Batch, Selection, TableReader
 from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.csv_tables import CsvReader
+from ensemble_runtime.tables.csv_tables import CsvReader, limit_request_columns
 from ensemble_runtime.tables.decoding import decode_lines
 from ensemble_runtime.tables.parsing import NULL_WORDS, Warn, ignore_warning, parse_column, warn_of_stray_text
 
@@ -54,10 +54,11 @@ def read_csv_request(
     Raises:
         DataError: The table is malformed or ambiguous, or has no rows or too many.
     """
+    max_columns = limit_request_columns(()) + len(known.texts) + len(known.numbers)
 
     def open_reader(warn: Warn) -> CsvReader:
         lines = decode_lines(io.BytesIO(body), source)
-        return CsvReader(lines, source, None, warn, is_streamed=True, max_rows=max_rows)
+        return CsvReader(lines, source, None, warn, is_streamed=True, max_rows=max_rows, max_columns=max_columns)
 
     records = []
     for batch in read_csv_records(open_reader, warn, known):

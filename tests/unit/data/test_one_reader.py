@@ -210,6 +210,12 @@ def test_sample_overrides_the_types_of_cells():
     ]
 
 
+@pytest.mark.parametrize("read", REQUEST_READERS)
+def test_request_with_too_many_columns_is_rejected(read, tmp_path):
+    with pytest.raises((DataError, RequestError), match="got 5,001 columns"):
+        read(write(tmp_path, "a," * 5000 + "a\n"))
+
+
 def test_request_with_too_many_rows_is_rejected():
     with pytest.raises(DataError, match="at most 2 rows"):
         read_csv_request(CSV.encode(), "body", 2)

@@ -15,7 +15,7 @@ from ensemble_runtime.gateway.protocol.json_pieces import MAX_SPLIT_BYTES, MAX_S
 from ensemble_runtime.gateway.protocol.v1 import describe_field
 from ensemble_runtime.tables.batches import Selection
 from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.csv_tables import CsvReader
+from ensemble_runtime.tables.csv_tables import CsvReader, limit_request_columns
 from ensemble_runtime.tables.decoding import decode_lines
 from ensemble_runtime.tables.parsing import Warn
 from ensemble_runtime.tables.table_schema import TableSchema
@@ -32,6 +32,7 @@ class CsvBodyReader:
     ) -> None:
         self._specs = specs
         self._max_rows = max_rows
+        self._max_columns = limit_request_columns(specs)
         self._optional_columns = list(optional_columns)
         self._id_columns = [] if id_column is None else [id_column]
 
@@ -46,7 +47,9 @@ class CsvBodyReader:
             raise bad_request(f"{_SOURCE}: expected at most {limits}; send several requests")
         try:
             lines = decode_lines(BytesIO(body), _SOURCE)
-            reader = CsvReader(lines, _SOURCE, None, warn, is_streamed=True, max_rows=self._max_rows)
+            reader = CsvReader(
+                lines, _SOURCE, None, warn, is_streamed=True, max_rows=self._max_rows, max_columns=self._max_columns
+            )
             columns = self._read_columns(reader, self._select_columns(reader, warn))
         except DataError as error:
             raise bad_request(error.message[:1000]) from None

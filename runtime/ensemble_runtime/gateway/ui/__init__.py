@@ -19,7 +19,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
-from ensemble_runtime.tables.csv_tables import read_table
+from ensemble_runtime.tables.csv_tables import limit_request_columns, read_table
 from ensemble_runtime.tables.decoding import decode_lines
 from ensemble_runtime.tables.table_schema import TableSchema
 
@@ -51,7 +51,10 @@ def read_first_row(raw: bytes, inputs: Sequence[TensorSpec]) -> dict[str, Any]:
     try:
         schema = TableSchema(inputs, warn=warnings.append)
         text = "".join(decode_lines(BytesIO(raw), "table"))
-        arrays = schema.to_inputs(read_table(text, "table", warn=warnings.append, schema=schema))
+        table = read_table(
+            text, "table", warn=warnings.append, schema=schema, max_columns=limit_request_columns(inputs)
+        )
+        arrays = schema.to_inputs(table)
     except DataError as error:
         raise bad_request(error.message) from None
     return {"inputs": {name: array[:1].ravel().tolist() for name, array in arrays.items()}, "warnings": warnings}
