@@ -16,7 +16,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import Outputs
 from ensemble_runtime.evaluation.metrics import Array
 from ensemble_runtime.functions.member import select_rows
-from ensemble_runtime.functions.separate import ItemFunctions
+from ensemble_runtime.functions.single_records import ItemFunctions
 from ensemble_runtime.transforms.base import Tensors, slice_rows, take_row
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import conform_tensors

@@ -50,6 +50,8 @@ class Outcome:
     """For the verdicts about items and transforms: the cause."""
     item: int | None = None
     """For those verdicts: the index of the item in its request, if it is known."""
+    status: int | None = None
+    """For a bad item: the HTTP status that a saved function has chosen."""
 
     @property
     def answered(self) -> bool:

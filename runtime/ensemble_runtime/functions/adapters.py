@@ -47,20 +47,20 @@ class TextFunction:
     def __hash__(self) -> int:
         return hash(self.__name__)
 
-    def __call__(self, *arguments: Any) -> Any:
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         *others, records = arguments
         if isinstance(records, dict):
-            return self.function(*others, records[TEXT_KEY])
+            return self.function(*others, records[TEXT_KEY], **keywords)
         if isinstance(records, list):
-            return self.function(*others, [record[TEXT_KEY] for record in records])
-        return self.function(*others, records[TEXT_KEY].tolist())
+            return self.function(*others, [record[TEXT_KEY] for record in records], **keywords)
+        return self.function(*others, records[TEXT_KEY].tolist(), **keywords)
 
 
-def call_with_lists(function: Callable[[Any], Any], records: Any) -> Any:
+def call_with_lists(function: Callable[..., Any], records: Any, **keywords: Any) -> Any:
     """Call `predict` with a bare list, or with several if it is batched, because `data` has such records."""
     if isinstance(records, list):
-        return function([record[LIST_KEY] for record in records])
-    return function(records[LIST_KEY])
+        return function([record[LIST_KEY] for record in records], **keywords)
+    return function(records[LIST_KEY], **keywords)
 
 
 def list_texts(texts: str | list[str]) -> list[str]:
@@ -68,39 +68,39 @@ def list_texts(texts: str | list[str]) -> list[str]:
     return texts if isinstance(texts, list) else [texts]
 
 
-def zip_columns(function: Callable[[Any, Any], Any], outputs: Any, frame: Any) -> list[tuple[Any, ...]]:
+def zip_columns(function: Callable[..., Any], outputs: Any, frame: Any, **keywords: Any) -> list[tuple[Any, ...]]:
     """Call a batched function that returns a tuple of columns, and return a tuple for each record."""
-    result = function(outputs, frame)
+    result = function(outputs, frame, **keywords)
     if frame.index.is_monotonic_increasing:  # `save` also passes `data` with its own index
         check_row_order(result, len(frame))
     columns = [split_result(column, len(frame)) for column in result]
     return list(zip(*columns, strict=True))
 
 
-def call_without_gradients(function: Callable[[Any], Any], argument: Any) -> Any:
+def call_without_gradients(function: Callable[..., Any], argument: Any, **keywords: Any) -> Any:
     """Call `predict` as a notebook does that has switched gradients off. That setting belongs to its thread."""
     import torch
 
     with torch.no_grad():
-        return function(argument)
+        return function(argument, **keywords)
 
 
-def call_with_file(function: Callable[[Any], Any], form: str, records: Any) -> Any:
+def call_with_file(function: Callable[..., Any], form: str, records: Any, **keywords: Any) -> Any:
     """Call a project's function with a file in one of `FILE_FORMS`, or with several if it is batched."""
 
     def convert(record: Any) -> Any:
         path = record[FILE_KEY]
         return {"path": path, "name": str(path), "record": record}.get(form) or path.read_bytes()
 
-    return function(list(map(convert, records)) if isinstance(records, list) else convert(records))
+    return function(list(map(convert, records)) if isinstance(records, list) else convert(records), **keywords)
 
 
-def call_with_file_names(function: Callable[[Any], Any], keys: tuple[str, ...], records: Any) -> Any:
+def call_with_file_names(function: Callable[..., Any], keys: tuple[str, ...], records: Any, **keywords: Any) -> Any:
     """Call a project's function with the names of some files as strings, because `data` has them so."""
 
     def convert(record: Any) -> Any:
         return {key: str(value) if key in keys else value for key, value in record.items()}
 
     if hasattr(records, "assign"):
-        return function(records.assign(**{key: records[key].map(str) for key in keys}))
-    return function(list(map(convert, records)) if isinstance(records, list) else convert(records))
+        return function(records.assign(**{key: records[key].map(str) for key in keys}), **keywords)
+    return function(list(map(convert, records)) if isinstance(records, list) else convert(records), **keywords)

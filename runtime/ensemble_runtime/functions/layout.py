@@ -6,8 +6,9 @@ from enum import StrEnum
 from operator import not_
 from typing import Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, model_validator
 
+from ensemble_runtime.migrations.saved_folders import drop_old_record_fields
 from ensemble_runtime.tables.frame_columns import Column
 
 Scalar = None | bool | int | float | str
@@ -122,8 +123,8 @@ class Record(_Stored):
     """The keys that are always null in `data`, and therefore have no type to restore."""
     other_keys: tuple[str, ...] = Field((), exclude_if=not_)
     """The keys that the functions look up, and that `data` lacks."""
-    exact_functions: tuple[str, ...] = Field((), exclude_if=not_)
-    """The functions whose result depends on the set of keys. They get `names` and `other_keys`, and no others."""
+
+    _migrate = model_validator(mode="before")(drop_old_record_fields)
 
 
 class Call(_Stored):

@@ -110,8 +110,8 @@ class PolarsFunction:
         self.schema = schema
         self.is_final = is_final
 
-    def __call__(self, *arguments: Any) -> Any:
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         *others, records = arguments
         if self.schema is not None:
             records = self.schema.restore_frame(records)
-        return convert_to_pandas(self.function(*others, records), keeps_integers=self.is_final)
+        return convert_to_pandas(self.function(*others, records, **keywords), keeps_integers=self.is_final)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import tempfile
 import weakref
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.row_order import PermutedRowsError
@@ -18,27 +20,68 @@ from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.tables.blocks import decode_frame
 from ensemble_runtime.tables.frames import decode_values, group_rows
-from ensemble_runtime.transforms.base import Array, Tensors, TransformError, take_row
+from ensemble_runtime.tables.sent_records import Params
+from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.chain import count_rows
 
 
-class Items:
-    """Some items of requests. Each call returns new objects, because a function may modify its argument.
+class RecordArguments(ABC):
+    """The source of the functions' arguments for one record. A function may modify what it gets."""
 
-    A file is written to a temporary path of this class's choosing. It is deleted by `close`, or with this object.
-    """
+    count = 1
+    params: Params = None
+
+    @abstractmethod
+    def make_record(self, *, is_last: bool = False) -> dict[Any, Any]:
+        """Return a new record. With `is_last`, no further one is needed, so its values need not be copies.
+
+        Raises:
+            ValueError: A value cannot become its type.
+        """
+
+    @abstractmethod
+    def view_columns(self, names: Sequence[str | int]) -> Items:
+        """Return the record with at least these keys in tensors, for a member without a function."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Delete its temporary files."""
+
+    def explain_failure(self, error: EnsembleError) -> InvalidItemError | None:
+        """Return an error that names what the record lacks, if that is the likely cause why the code has failed."""
+        return None
+
+
+class TemporaryFiles:
+    """Files with paths of this class's choosing. They are deleted by `close`, or with this object."""
+
+    def __init__(self) -> None:
+        self._paths: dict[Hashable, Path] = {}
+        self.close = weakref.finalize(self, _delete_files, self._paths)
+
+    def provide(self, key: Hashable, content: bytes | memoryview, suffix: str) -> Path:
+        """Return the file with a key, which is written on the first call."""
+        if key not in self._paths:
+            descriptor, name = tempfile.mkstemp(suffix, "ensembles-item-")
+            self._paths[key] = Path(name)
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(content)
+        return self._paths[key]
+
+
+class Items(RecordArguments):
+    """Some records that have arrived as tensors."""
 
     def __init__(self, layout: Record, tensors: Tensors) -> None:
         """`tensors` are the request's inputs, with a batch axis."""
         self._layout = layout
         self.tensors = tensors
         self.count = len(next(iter(tensors.values())))
-        self._paths: dict[tuple[str, int], Path] = {}
+        self._files: TemporaryFiles | None = None
         self._frame: Any = None
-        self.close = weakref.finalize(self, _delete_files, self._paths)
 
-    def make_record(self, function: str = "") -> dict[Any, Any]:
-        """Return the first item as a record, for the function of this name."""
+    def make_record(self, *, is_last: bool = False) -> dict[Any, Any]:
+        """Return the first item as a record."""
         values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self._layout.columns}
         values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
         record = {name: values[name] for name in self._layout.names}
@@ -48,8 +91,13 @@ class Items:
         return record
 
     def view_columns(self, names: Sequence[str | int]) -> Items:
-        """Return the items with at least these keys in `tensors`, for a member without a function."""
+        """See `RecordArguments.view_columns`."""
         return self
+
+    def close(self) -> None:
+        """See `RecordArguments.close`."""
+        if self._files is not None:
+            self._files.close()
 
     def make_frame(self) -> Any:
         """Return the items as a DataFrame with the sample's dtypes."""
@@ -73,16 +121,9 @@ class Items:
             return item[leaf.tensor].tobytes()
         if leaf.form is not Form.PATH:
             return decode_leaf(leaf, item)
-        key = (leaf.tensor, row)
-        if key not in self._paths:
-            self._write_file(key, item[leaf.tensor], leaf.suffix)
-        return self._paths[key]
-
-    def _write_file(self, key: tuple[str, int], content: Array, suffix: str) -> None:
-        descriptor, name = tempfile.mkstemp(suffix, "ensembles-item-")
-        self._paths[key] = Path(name)
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content.data)
+        if self._files is None:
+            self._files = TemporaryFiles()
+        return self._files.provide((leaf.tensor, row), item[leaf.tensor].data, leaf.suffix)
 
 
 _GroupFunction = Callable[[Items, Tensors], dict[str, Array]]
@@ -121,13 +162,18 @@ class RecordBatch:
         return RecordBatch(self._layout, items.tensors, groups).map_groups(function, outputs)
 
 
+def join_tensors(records: Sequence[Items]) -> Tensors:
+    """Return the inputs of several records as one batch."""
+    return concatenate([dict(record.tensors) for record in records])
+
+
 def is_null(value: Any) -> bool:
     """Return whether a value is None, NaN, or one of the missing values of pandas."""
     is_nan = isinstance(value, float) and value != value
     return is_nan or type(value).__name__ in ("NoneType", "NAType", "NaTType")
 
 
-def _delete_files(paths: dict[tuple[str, int], Path]) -> None:
+def _delete_files(paths: dict[Hashable, Path]) -> None:
     for path in paths.values():
         path.unlink(missing_ok=True)
 

@@ -1,16 +1,19 @@
-"""Turns the result of the last function into the outputs of a request, or into JSON if they cannot hold it. Pure."""
+"""Turns the result of the last function into JSON, or into the output tensors for a client that needs those. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.http_errors import read_returned_status
 from ensemble_runtime.functions.layout import Form
+from ensemble_runtime.functions.result_json import ResultDumper
 from ensemble_runtime.functions.result_values import encode_json_results, is_whole_result, split_result, to_tensor
 from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.functions.values import has_names, name_results
@@ -19,15 +22,27 @@ from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.tables.json_values import dump_json, spell_key
 from ensemble_runtime.transforms.base import Array, Tensors, TransformError, take_row
 from ensemble_runtime.transforms.checks import conform_tensors, has_shape
-from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError, WholeResult
+from ensemble_runtime.transforms.records import WHOLE_RESULT, RunContext, UnfitResultError, WholeResult
 
 _SCALAR_TYPES: dict[str, type] = {"FP64": float, "INT64": int, "BOOL": bool}
 _MAX_UNCHECKED_CHARACTERS = MAX_PADDED_TEXT_BYTES // 4
+_MAX_RESULT_BYTES = 2**24
+_MAX_TENSOR_RESULT_BYTES = 2**28
+_ELEMENT_BYTES = 25
+"""The JSON of the longest float, with its comma."""
 _REMEDY = "only `:predict` and `/invocations` return that; for tensors, add such a record to `data`, and save again"
 
 
 class _MisfitError(Exception):
     """The message completes the sentence "The function returned"."""
+
+
+class RecordResult(NamedTuple):
+    """The result of one record, in the forms that its request needs."""
+
+    text: bytes | None
+    """Its JSON."""
+    tensors: Tensors | None
 
 
 class ResultWriter:
@@ -41,19 +56,64 @@ class ResultWriter:
         self._subject = f"function '{options.last_function}'"
         self._has_names = options.named_results if options.predict else None
         """Whether a response shows the outputs as a mapping. It is None if a single one loses its name."""
+        self._unnamed_keys = self._names if _omits_name(specs, options) else None
+        self._has_named_sample = options.named_results or len(specs) > 1
+        self._dumper = ResultDumper(_choose_limit(specs))
 
-    def write_record(self, result: Any, wanted: frozenset[str], *, has_batch_axis: bool = False) -> Tensors:
+    def write(self, result: Any, context: RunContext) -> RecordResult:
+        """Return the result of one record. The function may reuse its memory afterwards.
+
+        Raises:
+            HttpStatusError: The result stands for an error.
+        """
+        if type(result) is tuple:
+            self._raise_returned_status(result)
+        if not context.writes_json:
+            return RecordResult(None, self.write_record(result, context.wanted))
+        text = self._dump_record(result)
+        if not context.wanted:
+            return RecordResult(text, None)
+        try:
+            return RecordResult(text, self.write_record(result, context.wanted))
+        except EnsembleError:  # only the prediction log reads the tensors, which must not fail the request
+            return RecordResult(text, {WHOLE_RESULT: np.array(text, object)})
+
+    def _dump_record(self, result: Any) -> bytes:
+        if self._unnamed_keys is not None and has_names(result) and set(result) == self._unnamed_keys:
+            (result,) = name_results(result).values()
+        try:
+            return self._dumper.dump(result)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise TransformError(f"{self._subject}: its result cannot be returned: {error}") from error
+
+    def write_record(self, result: Any, wanted: frozenset[str]) -> Tensors:
         """Return the outputs of one record without a batch axis, or else `WHOLE_RESULT` if that is wanted."""
-        scalars = None if has_batch_axis else self._write_scalars(result)
+        scalars = self._write_scalars(result)
         if scalars is not None:
             return scalars
-        count = 1 if has_batch_axis else None
         try:
-            return take_row(self._write(result, count, may_round=WHOLE_RESULT not in wanted), 0)
+            return take_row(self._write(result, None, may_round=WHOLE_RESULT not in wanted), 0)
         except UnfitResultError as error:
             if WHOLE_RESULT not in wanted:
                 raise
             return take_row(error.tensors, 0)
+
+    def split_batch(self, result: Any, count: int) -> list[Any]:
+        """Return each record's part of the result of a batched function.
+
+        Raises:
+            HttpStatusError: The result stands for an error.
+        """
+        self._raise_returned_status(result)
+        try:
+            return split_result(result, count)
+        except (TypeError, ValueError) as error:
+            raise TransformError(f"{self._subject}: its result cannot be returned: {error}") from error
+
+    def _raise_returned_status(self, result: Any) -> None:
+        error = read_returned_status(result, may_be_text=self._has_named_sample)
+        if error is not None:
+            raise error
 
     def write_batch(self, result: Any, count: int) -> Tensors:
         """Return the outputs for a result that has a row for each of so many records."""
@@ -110,6 +170,18 @@ class ResultWriter:
                 values = _arrange_values(value, spec, has_batch_axis=count is not None)
                 tensors[spec.name] = _cast_values(values, spec, may_round=may_round)
         return tensors
+
+
+def _omits_name(specs: Sequence[ItemSpec], options: FunctionsOptions) -> bool:
+    """Return whether a response has only the value of a mapping with one key, as the manifest's options say."""
+    has_single_name = len(specs) == 1 and not is_whole_result(specs)
+    return has_single_name and not options.named_results and not options.predict
+
+
+def _choose_limit(specs: Sequence[ItemSpec]) -> int:
+    """Return the most bytes of a result's JSON. Only a declared tensor, such as a mask, may need more than a text."""
+    elements = sum(spec.row_bytes // spec.itemsize for spec in specs if not spec.text)
+    return min(max(_MAX_RESULT_BYTES, _ELEMENT_BYTES * elements), _MAX_TENSOR_RESULT_BYTES)
 
 
 def _find_scalar_type(spec: ItemSpec) -> Any:

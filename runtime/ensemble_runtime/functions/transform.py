@@ -5,28 +5,32 @@ from __future__ import annotations
 import threading
 import zipfile
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, read_layout
-from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout
-from ensemble_runtime.functions.records import Items
-from ensemble_runtime.functions.result_writer import ResultWriter
+from ensemble_runtime.functions.http_errors import read_raised_status
+from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Record
+from ensemble_runtime.functions.records import Items, RecordArguments, join_tensors
+from ensemble_runtime.functions.result_writer import RecordResult, ResultWriter
 from ensemble_runtime.functions.row_order import PermutedRowsError
 from ensemble_runtime.functions.rows import RowCodec
-from ensemble_runtime.functions.sent_records import RecordReader, SentItem
+from ensemble_runtime.functions.sent_frames import build_frame
+from ensemble_runtime.functions.sent_records import RecordReader, SentRecord
+from ensemble_runtime.functions.signatures import has_params, unwrap_function
+from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import (
     InvalidItemError,
     Tensors,
     Transform,
     TransformContext,
     TransformError,
+    add_batch_axis,
 )
-from ensemble_runtime.transforms.checks import convert_errors
-from ensemble_runtime.transforms.records import RecordTransform, RunContext
+from ensemble_runtime.transforms.records import HttpStatusError, RecordTransform, RunContext
 
 _MAX_MESSAGE_CHARACTERS = 1000
 
@@ -57,69 +61,120 @@ class SavedFunctions(Transform[FunctionsOptions]):
         self._last_function = self._objects[options.last_function]
         self._rows = RowCodec(self.layout, context.parts.inputs, self._objects.get(CLASSES_KEY, ()))
         self._results = ResultWriter(context.items.outputs, options)
+        self._functions_with_params = self._list_functions_with_params()
+
+    def _list_functions_with_params(self) -> set[str]:
+        names = set()
+        for layout, function in zip(self.layout.functions, self._objects.get("preprocess", ()), strict=False):
+            if has_params(unwrap_function(function)):
+                names.add(layout.name)
+        if has_params(unwrap_function(self._last_function), position=0 if self.options.predict else 1):
+            names.add(self.options.last_function)
+        return names
 
     def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
         return read_archive(root, threads=1)[1]
 
-    def _call(self, name: str, function: Callable[..., Any], *arguments: Any, is_reading_item: bool = False) -> Any:
-        """Call the user's code, and raise its exceptions as `InvalidItemError` or `TransformError`."""
+    def _call(self, name: str, function: Callable[..., Any], *arguments: Any, params: Params, is_first: bool) -> Any:
+        """Call the user's code, and raise its exceptions as `InvalidItemError` or `TransformError`.
+
+        Args:
+            is_first: Whether no other function has accepted the record yet, so that a `ValueError` rejects it.
+        """
         try:
             with self.turn, apply_placement(self._objects[PLACEMENT_KEY]):
+                if params is not None and name in self._functions_with_params:
+                    return function(*arguments, params=params)
                 return function(*arguments)
         except (InvalidItemError, PermutedRowsError):
             raise
         except (Exception, SystemExit) as error:  # the user's code may raise anything
-            if is_reading_item and isinstance(error, ValueError):
+            status_error = read_raised_status(error)
+            if status_error is not None:
+                raise status_error from error
+            if is_first and isinstance(error, ValueError):
                 # A validation library names the fields in the later lines of its message.
                 message = " ".join(str(error).split())[:_MAX_MESSAGE_CHARACTERS]
                 raise _RejectedByFunctionError(f"function '{name}' raised {type(error).__name__}: {message}") from error
             raise TransformError(f"function '{name}' raised {summarize_error(error)}") from error
 
-    def _make_argument(self, items: Items, function: str) -> Any:
+    def _make_argument(self, records: Sequence[RecordArguments], *, is_last: bool = False) -> Any:
+        """Return the DataFrame of some records of one kind, or else the only record."""
         try:
-            return items.make_frame() if self.layout.takes_frames else items.make_record(function)
-        except ValueError as error:  # the gateway does not check the values within JSON
+            if self.layout.takes_frames:
+                return _make_frame(self.layout.record, records)
+            return records[0].make_record(is_last=is_last)
+        except ValueError as error:
             raise InvalidItemError(str(error)) from error
+        except RecursionError:
+            raise InvalidItemError("the record has too many levels of nesting") from None
+
+
+def _make_frame(layout: Record, records: Sequence[RecordArguments]) -> Any:
+    first = records[0]
+    if not isinstance(first, Items):
+        return build_frame(cast(Sequence[SentRecord], records))
+    if len(records) == 1:
+        return first.make_frame()
+    return Items(layout, join_tensors(cast(Sequence[Items], records))).make_frame()
+
+
+class RecordFailure(NamedTuple):
+    """The error that ends a request."""
+
+    error: Exception
+    record: int | None
+    """The position of the record at fault in its request, if that is known."""
+
+
+RequestOutcome = list[RecordResult] | RecordFailure
+Requests = Sequence[Sequence[RecordArguments]]
+"""The records of each request."""
 
 
 class SavedRecordFunctions(SavedFunctions, RecordTransform):
-    """Reads the items of record functions."""
+    """Runs the functions once for each record."""
+
+    shares_calls = False
+    """Whether records of several requests gain from running together, and may."""
+    is_vectorized = False
+    """Whether one call of the function takes many records."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         optional_keys = context.ensemble and context.ensemble.serving.optional_columns
-        self._reader = RecordReader(self.layout.record, context.items.inputs, optional_keys or ())
+        self.reader = RecordReader(self.layout.record, context.items.inputs, optional_keys or ())
+
+    @property
+    def takes_params(self) -> bool:
+        """Whether some function has the argument `params`."""
+        return bool(self._functions_with_params)
 
     @abstractmethod
-    def _run(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
-        """Return the results of some records."""
+    def run_requests(self, requests: Requests, context: RunContext) -> Iterator[RequestOutcome]:
+        """Yield the outcome of each request. There are several only with `shares_calls`."""
+
+    def read_tensors(self, item: Tensors) -> Items:
+        """Return the record in the inputs of one item, which have no batch axis."""
+        return Items(self.layout.record, add_batch_axis(item))
 
     def run_records(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors]:
-        """See `RecordTransform.run_records`. A record on which the code fails is tried as a table would hold it."""
-        records = list(map(self._reader.read, items))
-        while True:
-            try:
-                with convert_errors("Functions"):
-                    return self._run(records, context)
-            except (InvalidItemError, TransformError) as error:
-                completed = _complete_record(records, error)
-            finally:
-                for record in records:
-                    record.close()
-            records = [completed]
+        """See `RecordTransform.run_records`."""
+        (outcome,) = self.run_requests([list(map(self.read_tensors, items))], context)
+        if isinstance(outcome, RecordFailure):
+            raise outcome.error
+        return [result.tensors or {} for result in outcome]
 
 
-def _complete_record(records: Sequence[Items], error: InvalidItemError | TransformError) -> SentItem:
-    """Return the record for a further attempt, or raise the error of its request."""
-    record = records[0]
-    if len(records) > 1 or not isinstance(record, SentItem):
-        raise error
-    # With a `ValueError`, a function rejects the null on purpose.
-    completed = record.complete(keeps_none=isinstance(error, _RejectedByFunctionError))
-    if completed is not None:
-        return completed
-    explained = record.explain_failure(error)
+def describe_failure(error: Exception, record: RecordArguments, position: int | None) -> RecordFailure:
+    """Return the failure of a record. It is the client's fault if the record lacks what the sample had."""
+    if not isinstance(error, InvalidItemError | TransformError):
+        cause = error
+        error = TransformError(f"transform Functions failed: {summarize_error(cause)}")
+        error.__cause__ = cause
+    explained = None if isinstance(error, HttpStatusError) else record.explain_failure(error)
     if explained is None:
-        raise error
+        return RecordFailure(error, position)
     explained.logs_traceback = error.__cause__ is not None
-    raise explained from error
+    explained.__cause__ = error
+    return RecordFailure(explained, position)

@@ -97,7 +97,7 @@ class BodyReader:
 
     def start_tensors(self, request: InferRequest, lease: Lease, data: memoryview | bytes) -> None:
         """Direct the request's binary tensors to a lease, and consume their first bytes."""
-        is_decoded = request.packed or not request.shapes  # records as they were sent may need no input
+        is_decoded = request.packed or not request.shapes  # an unopened body has no inputs
         if is_decoded and not data:
             write_packed(request.packed, lease)
             self.is_complete = True

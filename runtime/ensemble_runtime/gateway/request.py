@@ -557,6 +557,8 @@ class InferenceCall:
         service = self._service
         request = self._request
         assert request is not None
+        if request.body is not None:
+            _add_body_content(request, cast("ItemLease", self._lease))
         if self._trace is not None:
             self._trace.missing = outcome.missing
         if service.has_categories[0]:
@@ -655,9 +657,18 @@ class InferenceCall:
             self._client.end()
 
 
+def _add_body_content(request: InferRequest, lease: ItemLease) -> None:
+    """Complete a request with what a worker has found in its body. No cache shares such a request."""
+    request.body = None
+    request.rows = lease.rows
+    request.id = lease.body_id or request.id
+    if lease.is_columnar and request.has_columnar_format:
+        request.v1_key = "outputs"
+
+
 def _drop_values(request: InferRequest) -> InferRequest:
     """Return a request without its parsed inputs, which would outlive their share of the memory budget."""
-    return replace(request, arrays=(), parts=(), image=None, packed=(), records=())
+    return replace(request, arrays=(), parts=(), image=None, packed=())
 
 
 def _to_request_error(error: Exception, action: str) -> RequestError:

@@ -165,7 +165,7 @@ class Response:
 
     def to_buffers(self, keep_alive: bool) -> Sequence[bytes | memoryview]:
         """Return the complete HTTP/1.1 response as buffers, without copying the body."""
-        status = f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\n".encode("latin-1")
+        status = f"HTTP/1.1 {self.status} {_REASON_PHRASES.get(self.status, 'Error')}\r\n".encode("latin-1")
         return status, _CachedHeaders.date, serialize_headers(self, self.size, keep_alive), *self.parts
 
 

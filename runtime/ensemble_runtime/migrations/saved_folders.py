@@ -1,4 +1,4 @@
-"""The files and manifests that `save` wrote in releases 0.6.0 and 0.7.0."""
+"""The files and manifests that `save` wrote in earlier releases."""
 
 from __future__ import annotations
 
@@ -50,6 +50,13 @@ def is_old_default(field: str | int, value: object, model_format: object) -> boo
     if field == "deviceKinds":
         return model_format == "Python"
     return field == "publicExamples" and value is True
+
+
+def drop_old_record_fields(record: Any) -> Any:
+    """Return the layout of a record without the functions that release 0.9.0 gave only the keys of `data`."""
+    if not isinstance(record, dict):
+        return record
+    return {name: value for name, value in record.items() if name != "exact_functions"}
 
 
 def list_header_modules(header: Mapping[str, Any], shared_packages: Collection[str]) -> list[str]:

@@ -10,8 +10,8 @@ arena, and the worker writes and reads only those that a message names::
 The worker ends each task with exactly one `Finished`, `Failed` or `Dropped`. Items and results travel on the socket,
 and rows never do. Messages are pickled, because both ends are children of one supervisor, and the socket has no name.
 
-With saved record functions, a task may be a **group** of small records from any requests. `Answered` then reports the
-outcome of each record, and the last one ends the task. Their worker has one task at a time.
+Saved record functions get `Run` in place of `Start`, with several tasks. Each is a body or some records, and ends with
+one `Answered`, `Failed` or `Dropped`. The rows of each call of cells take the way above, unless `CallFailed` ends it.
 
 With a memory budget, an `Estimate` comes first. It is a task of its own, which ends with `Estimated` in place of
 `Finished`, and the item may then start in another worker.
@@ -72,8 +72,47 @@ class Start(NamedTuple):
     """If the result must have the members' disagreement: their weights in the request's version."""
     is_merged: bool = False
     """Whether it holds several requests. If it fails, the gateway starts each again, so the worker logs nothing."""
-    group: Sequence[Tensors] = ()
-    """The items of a group, in place of `inputs`."""
+
+
+class RecordSettings(NamedTuple):
+    """What a request to saved record functions needs."""
+
+    wanted: frozenset[str]
+    """The outputs that it needs as tensors."""
+    writes_json: bool
+    keeps_records: bool
+    """Whether the gateway needs the records of a body, for the prediction log or an analysis."""
+    needs_own_rows: bool
+    """Whether each record must be a task of its own."""
+    max_records: int
+    max_rows: int
+    """The most rows in one offer."""
+
+
+RecordSource = bytes | list[bytes | Tensors] | None
+"""A body, or for each record the result of `pack_record` or its inputs."""
+RecordTask = tuple[int, int, RecordSource, RecordSettings]
+"""Its number, the position of its first record in the request, its records, and its settings."""
+
+
+class Run(NamedTuple):
+    """Run some tasks of saved record functions, in their order. Their numbers increase."""
+
+    tasks: Sequence[RecordTask]
+
+
+class Opened(NamedTuple):
+    """A body has other content than one record of the row format, or its request `keeps_records`."""
+
+    task: int
+    size: int
+    """The number of its records."""
+    id: str | None
+    is_columnar: bool
+    records: Sequence[bytes]
+    """The result of `pack_record` for each record, unless the gateway needs none."""
+    taken: int
+    """The task runs this many records. The others need further tasks."""
 
 
 class Offer(NamedTuple):
@@ -90,8 +129,10 @@ class Offer(NamedTuple):
     """Whether the worker will read each member's own outputs."""
     only: tuple[str, ...] | None = None
     """The members that predict them, whose outputs the worker reads as those of `needs_members`; None for all."""
-    owners: Sequence[int] = ()
-    """In a group: the position of each row's record."""
+    owners: Sequence[tuple[int, int]] = ()
+    """With saved record functions: the task of each row, and the position of its record in that task's request."""
+    hands_over: bool = False
+    """Whether the rows' outputs are the task's result, which the gateway reads itself."""
 
 
 class Fill(NamedTuple):
@@ -133,6 +174,20 @@ class Drop(NamedTuple):
     task: int
 
 
+class CallFailed(NamedTuple):
+    """A call of saved record functions gets no outputs."""
+
+    task: int
+    can_continue: bool
+    """Whether some request still waits, so that the call should be repeated in another way."""
+
+
+class CallEnded(NamedTuple):
+    """The worker has received `CallFailed`, and writes no further rows of that call."""
+
+    task: int
+
+
 class Finished(NamedTuple):
     """The end of a task. It has no `result` if the transforms keep the outputs, which the gateway then reads."""
 
@@ -150,29 +205,25 @@ class Failed(NamedTuple):
 
 
 class Answered(NamedTuple):
-    """Some records of a group have ended."""
+    """The end of a task of saved record functions. It has no results after an offer with `hands_over`."""
 
     task: int
-    outcomes: Mapping[int, Tensors | EnsembleError]
-    """By the position of each record."""
-    is_last: bool
+    texts: Sequence[Any] | None
+    """The JSON of each record's result."""
+    tensors: Sequence[Any] | None
+    """The outputs of each record."""
+    unknown_categories: Sequence[tuple[int, str, str]]
+    """In place: the position of a record in the task, a member and a column."""
 
 
 class Dropped(NamedTuple):
-    """The end of a task after a `Drop`."""
+    """The end of a task that was dropped or revoked, or whose request has ended during a call."""
 
     task: int
 
 
-Command = Estimate | Start | Fill | Merge | Drop
-Reply = Estimated | Offer | Filled | Merged | Finished | Failed | Answered | Dropped
-
-
-def ends_task(reply: Reply) -> bool:
-    """Return whether a reply is the last of its task."""
-    if isinstance(reply, Answered):
-        return reply.is_last
-    return not isinstance(reply, Offer | Filled | Merged)
+Command = Estimate | Start | Run | Fill | Merge | Drop | CallFailed
+Reply = Estimated | Opened | Offer | Filled | Merged | CallEnded | Finished | Failed | Answered | Dropped
 
 
 def _reduce_array(values: Array) -> Any:

@@ -56,7 +56,7 @@ class TransformTable:
         self.tuning_caches = [_allocate_caches(allocator, members) for _ in range(WORKER_SETS)]
         """By set and member: the engines of an ensemble that runs in place."""
         self.group_since = allocator.words(count)
-        """While the user's code runs for a group: since when, in CLOCK_MONOTONIC nanoseconds. Otherwise 0."""
+        """While several tasks run together: since when, in CLOCK_MONOTONIC nanoseconds. Otherwise 0."""
         # The worker.
         self.was_ready = allocator.words(count)
         self.items = allocator.words(count)
@@ -65,16 +65,21 @@ class TransformTable:
         self.errors = allocator.words(count)
         self.original_calls = allocator.words(count)
         self.own_calls = allocator.words(count)
-        self.finished_records = allocator.words(count)
-        self.code_nanoseconds = allocator.words(count)
-        """The elapsed time of finished records, without that of the members whose calls they may share."""
         self.member_counters = [allocator.words(members * MEMBER_COUNTERS) for _ in range(count)]
         """In place: the counters of each member, one after the other."""
-        self.takes_groups = allocator.words(WORKER_SETS)
+        self.shares_calls = allocator.words(count)
+        """Whether the tasks of saved record functions in one message run together."""
+        self.held_tasks = allocator.words(count)
+        self.task_records = allocator.words(count)
+        """The most such tasks that the worker should hold, and the most records in one; see `Pace`."""
+        self.started_task = allocator.words(count)
+        """The number of the latest such task that it has begun."""
         self.load_errors = [SharedText(allocator.bytes(_ERROR_BYTES)) for _ in range(count)]
         # The gateway.
         self.requests = allocator.words(self._gateways)
         """By gateway: the requests whose items it holds."""
+        self.revoked_task = allocator.words(count)
+        """The worker must not begin the tasks up to this number."""
         self.hung_pids = allocator.words(count)
         """The pid of a worker that ignores a cancellation, for the supervisor to kill."""
 

@@ -11,6 +11,7 @@ import json
 import math
 from base64 import b64encode
 from collections.abc import Collection, Iterator, Mapping, Set
+from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -18,6 +19,7 @@ from typing import Any
 from uuid import UUID
 
 import numpy as np
+import orjson
 
 MAX_DEPTH = 32
 """The limit on the levels of arrays and objects in one value."""
@@ -29,6 +31,9 @@ JsonPath = tuple[str | int, ...]
 _NULL_CLASSES = ("NoneType", "NAType", "NaTType", "MaskedConstant")
 """pandas is optional, so its classes are recognized by name."""
 _dump_plain = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_DIGITS_AND_DELIMITERS = bytes.maketrans(b"123456789 \t\r\n,[-", b"000000000:::::::")
+_LONG_INTEGER = b":" + 19 * b"0"
+"""The start of a number with 19 digits, after that translation. A regular expression is far slower."""
 
 
 class JsonValueError(ValueError):
@@ -39,6 +44,31 @@ class JsonText(str):
     """The text of a JSON value, which a writer of JSON must not quote."""
 
     __slots__ = ()
+
+
+def load_json_text(text: bytes | bytearray | memoryview) -> Any:
+    """Parse JSON, accepting the literals NaN and Infinity that Python's `json` and many clients write.
+
+    Raises:
+        orjson.JSONDecodeError: It is invalid.
+    """
+    try:
+        return orjson.loads(text)
+    except orjson.JSONDecodeError as error:
+        copy = bytes(text)
+        if b"NaN" in copy or b"Infinity" in copy or "infinity" in error.msg:
+            with suppress(ValueError, RecursionError):
+                return json.loads(copy)
+        raise
+
+
+def load_json_exactly(text: bytes) -> Any:
+    """Like `load_json_text`, but keep the integers beyond 64 bits, which orjson rounds."""
+    value = load_json_text(text)
+    if _LONG_INTEGER in text.translate(_DIGITS_AND_DELIMITERS):
+        with suppress(RecursionError, ValueError):
+            return json.loads(text)
+    return value
 
 
 def dump_json(value: Any, *, allow_nan: bool = False, levels: int = MAX_DEPTH) -> JsonText:
@@ -60,7 +90,7 @@ def _dump(value: Any, allow_nan: bool, levels: int) -> str:
             return repr(float(value))
         return _dump_plain(float(value)) if allow_nan else "null"
     if not isinstance(value, list | tuple | range | Mapping):
-        return _dump(_simplify(value), allow_nan, levels)
+        return _dump(simplify_value(value), allow_nan, levels)
 
     if not levels:
         raise JsonValueError(f"expected at most {MAX_DEPTH} levels of nesting")
@@ -80,7 +110,7 @@ def spell_key(key: Any) -> str:
     return str(json.loads(text) if text.startswith('"') else text)
 
 
-def _simplify(value: Any) -> Any:
+def simplify_value(value: Any) -> Any:
     """Return the value in a form that is one step closer to JSON."""
     class_name = type(value).__name__
     if class_name in _NULL_CLASSES:

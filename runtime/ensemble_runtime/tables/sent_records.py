@@ -1,10 +1,12 @@
-"""Carries a JSON record from the gateway to saved functions, and views it as the rows of table inputs. Pure."""
+"""Holds a JSON record as it was sent, and views it as the row of a table input, for models and logs. Pure."""
 
 from __future__ import annotations
 
+import binascii
 import math
 import pickle
 from collections.abc import Container, Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -12,25 +14,34 @@ import numpy as np
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.tables.column_values import Array, spell_value
-from ensemble_runtime.tables.json_values import dump_json
+from ensemble_runtime.tables.json_values import BASE64_KEY, dump_json
 from ensemble_runtime.tables.parsing import parse_number
-
-SENT_RECORD = "#record"
-"""The input of an item that holds `pack_record`, in place of its tables. No tensor of a request can have this name."""
 
 _BOOLEANS = {"false": 0, "true": 1}
 _MAX_NUMBER_CHARACTERS = 64
 
+Params = dict[str, Any] | None
+"""MLflow's arguments for the function, if the request has any."""
 
-def pack_record(record: Mapping[Any, Any]) -> bytes:
+
+def pack_record(record: Mapping[Any, Any], params: Params = None) -> bytes:
     """Return a parsed record in a form that keeps NaN and large integers, and takes far less memory."""
-    return pickle.dumps(record)
+    return pickle.dumps((record, params))
 
 
-def unpack_record(packed: Any) -> dict[Any, Any]:
-    """Return a new copy of a record, given a buffer with the result of `pack_record`."""
-    record: dict[Any, Any] = pickle.loads(packed)  # noqa: S301  # the runtime has written it, and never a client
-    return record
+def unpack_record(packed: bytes) -> tuple[dict[Any, Any], Params]:
+    """Return a new copy of the arguments of `pack_record`."""
+    record, params = pickle.loads(packed)  # noqa: S301  # the runtime has written it, and never a client
+    return record, params
+
+
+def decode_file(key: str, value: Any) -> bytes:
+    """Return the content of a file in a record, or raise a `ValueError`."""
+    text = value.get(BASE64_KEY) if isinstance(value, dict) else value
+    if isinstance(text, str):
+        with suppress(ValueError):
+            return binascii.a2b_base64(text, strict_mode=True)
+    raise ValueError(f'{key}: expected a file as {{"{BASE64_KEY}": TEXT}}')
 
 
 def parse_number_text(value: Any) -> Any:

@@ -67,6 +67,14 @@ class ValueType(BaseModel):
         return any(part.kind == "Decimal" for part in self.list_parts())
 
     @property
+    def is_json(self) -> bool:
+        """Whether parsed JSON already has all the types and nulls."""
+        for part in self.list_parts():
+            if part.kind in _BUILDERS or part.null != "None" or part.keys is not None:
+                return False
+        return True
+
+    @property
     def needs_pandas(self) -> bool:
         """Whether restoring a value may import pandas."""
         for part in self.list_parts():
@@ -136,7 +144,8 @@ def _restore(value: Any, value_type: ValueType, place: str, levels: int) -> Any:
         return resolve_null(value_type.null)
     if is_nan and kind != "numpy":
         return value
-    _check_container(value, kind, place)
+    if kind in SEQUENCE_KINDS and kind != "list" and not isinstance(value, list):
+        raise _describe_mismatch(place, value, "an array")
 
     if isinstance(value, dict | list):
         value = _restore_children(value, value_type, place, levels)
@@ -149,13 +158,6 @@ def _restore(value: Any, value_type: ValueType, place: str, levels: int) -> Any:
         return build(value, value_type)
     except (ValueError, TypeError, LookupError, ArithmeticError):
         raise _describe_mismatch(place, value, expected) from None
-
-
-def _check_container(value: Any, kind: str, place: str) -> None:
-    if kind == "dict" and not isinstance(value, dict):
-        raise _describe_mismatch(place, value, "an object")
-    if kind in SEQUENCE_KINDS and not isinstance(value, list):
-        raise _describe_mismatch(place, value, "an array")
 
 
 def _restore_children(value: Any, value_type: ValueType, place: str, levels: int) -> Any:
@@ -187,11 +189,6 @@ def _describe_mismatch(place: str, value: Any, expected: str) -> ValueError:
     containers: dict[type, str] = {dict: "an object", list: "an array"}
     found = containers.get(type(value)) or repr(value)[:40]
     return ValueError(f"{place}: got {found}, expected {expected}")
-
-
-def _to_float(value: Any, _: ValueType) -> Any:
-    is_exact = type(value) is int and float(value) == value
-    return float(value) if is_exact else value  # JavaScript writes 2.0 as 2
 
 
 def _to_decimal(value: Any, _: ValueType) -> Decimal:
@@ -254,7 +251,6 @@ def _to_interval(value: Any, value_type: ValueType) -> Any:
 _A_TIMESTAMP = "an ISO 8601 timestamp such as 2024-01-31T09:30:00+01:00"
 _A_DURATION = "an ISO 8601 duration such as P1DT2H30M"
 _BUILDERS: dict[str, tuple[Callable[[Any, ValueType], Any], str]] = {
-    "float": (_to_float, "a number"),
     "Decimal": (_to_decimal, f"a number of at most {_MAX_DECIMAL_DIGITS} digits"),
     "complex": (lambda value, _: complex(value), "a complex number such as 1+2j"),
     "date": (lambda value, _: date.fromisoformat(spell_value(value, "Date")), "an ISO 8601 date such as 2024-01-31"),

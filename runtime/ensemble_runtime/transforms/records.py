@@ -8,25 +8,21 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import orjson
 
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
-from ensemble_runtime.transforms.base import Array, Tensors, Transform, TransformError
+from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, Transform, TransformError
 from ensemble_runtime.transforms.chain import Chain
 
 WHOLE_RESULT = "#result"
 """The only output of results that do not fit their tensors, if it is wanted. Each element is a `WholeResult`."""
-ON_ORIGINALS = "#originals"
-"""If this is wanted, every call of `predict` runs on the model's own method."""
-UNKNOWN_CATEGORIES = "#unknown"
-"""In the result of a record that has run in place: an array of each member and column with an unknown category."""
 
 WholeResult = bytes | Mapping[str, bytes]
 """A result as JSON, or each value of one that is a mapping."""
@@ -53,6 +49,17 @@ class UnfitResultError(TransformError):
     def __init__(self, message: str, results: Sequence[WholeResult]) -> None:
         super().__init__(message)
         self.tensors = {WHOLE_RESULT: np.fromiter(results, object, len(results))}
+
+
+class HttpStatusError(InvalidItemError):
+    """A function has raised or returned an HTTP error, whose status and message its client gets."""
+
+    def __init__(self, message: str, status: Any) -> None:
+        super().__init__(message)
+        self.status = int(status)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return HttpStatusError, (str(self), self.status)
 
 
 class MemberCall(NamedTuple):
@@ -106,8 +113,8 @@ class Members(ABC):
 
     runs_side_by_side = True
     """Whether a call of several members takes no longer than one of the slowest."""
-    computes_calls = False
-    """Whether a call takes the members' time. Known outputs, as in the stored check, take none."""
+    position = 0
+    """That of the running record among those that run together."""
     read_clock: Callable[[], float] = staticmethod(time.perf_counter)
 
     @abstractmethod
@@ -136,31 +143,13 @@ class Members(ABC):
     def count_original_call(self) -> None:  # noqa: B027
         """Count a call that did not fit its member."""
 
-    def without_outputs(self) -> Members:
-        """Return members that compute nothing, and count their calls here."""
-        return _NoOutputs(self)
-
-
-class _NoOutputs(Members):
-    def __init__(self, counter: Members) -> None:
-        self._counter = counter
-
-    def predict(self, call: MemberCall) -> Tensors:
-        return {}
-
-    def count_original_call(self) -> None:
-        self._counter.count_original_call()
-
-
-Outcome = Tensors | Exception
-"""The result of a record, or its error."""
-
 
 @dataclass(frozen=True, slots=True)
 class RunContext:
     """The request and the worker for which code runs."""
 
     wanted: frozenset[str]
+    """The outputs that are needed as tensors."""
     members: Members
     read_ensemble: Callable[[], Transformable | None] = lambda: None
     """Returns the ensemble with its current members and weights, if they can differ from those at load time."""
@@ -168,6 +157,8 @@ class RunContext:
     """Returns whether records may share a call."""
     stop_merging: Callable[[str], None] = lambda _: None
     """Reports an output that has depended on other records."""
+    writes_json: bool = False
+    """Whether the results are needed as JSON. They then have tensors only if some are `wanted`."""
 
 
 class RecordTransform(Transform[FunctionsOptions]):
@@ -175,8 +166,6 @@ class RecordTransform(Transform[FunctionsOptions]):
 
     turn: threading.RLock
     """Held while `split` runs code. Code from a notebook has never run in several threads."""
-    shares_calls = True
-    """Whether the records of a group may share a call of the members."""
     fast_members: frozenset[str] = frozenset()
     """The members of `predict` whose own methods are fast enough on a CPU to check a GPU while it serves."""
     reserved_bytes: int = 0
@@ -185,18 +174,6 @@ class RecordTransform(Transform[FunctionsOptions]):
     @abstractmethod
     def run_records(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors]:
         """Return the result of one item, or those of several if the function is batched."""
-
-    def run_group(self, items: Sequence[Tensors], context: RunContext) -> Iterator[Outcome]:
-        """Yield the outcome of each item. The caller takes one before the code of the next runs."""
-        for item in items:
-            yield self.try_record(item, context)
-
-    def try_record(self, item: Tensors, context: RunContext) -> Outcome:
-        """Return the outcome of one item."""
-        try:
-            return self.run_records([item], context)[0]
-        except Exception as error:  # the worker reports it, and continues with the next record
-            return error
 
     def find_replaced_members(self, ensemble: Transformable | None) -> frozenset[str]:
         """Return the members of `predict` whose files are not those that `save` has built from its models."""

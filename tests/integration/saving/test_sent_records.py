@@ -89,11 +89,11 @@ def test_tensor_view_rejects_a_key_that_it_would_lose(url):
     assert "rebate" in response.text
 
 
-def test_code_that_reads_all_values_gets_the_keys_of_data_in_order(tmp_path):
+def test_code_that_reads_all_values_gets_them_in_the_order_of_the_client(tmp_path):
     members = {"m": (lambda rows: rows @ [1.0, 10.0], lambda record: np.array([list(record.values())]))}
     report = save(tmp_path, members, lambda y, _: float(y["m"][0]), [{"a": 1.0, "b": 2.0}, {"a": 3.0, "b": 5.0}])
     with serve(report.manifest) as (url, _):
-        assert predict_concurrently(url, [{"id": 7, "b": 3, "a": 4}]) == [34]
+        assert predict_concurrently(url, [{"b": 3.0, "a": 4.0}]) == [43]
 
 
 def test_texts_keep_their_own_state_until_combine(tmp_path):

@@ -108,7 +108,7 @@ def test_validation_error_names_its_field(service):
     assert "age" in response.text and "greater than or equal to 18" in response.text
 
 
-@pytest.mark.parametrize(("task", "status"), [("crash", 400), pytest.param("hang", 504, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("task", "status"), [("crash", 500), pytest.param("hang", 504, marks=pytest.mark.slow)])
 def test_worker_is_replaced_after_a_crash_or_a_timeout(service, task, status):
     predict, url = service
     wait_for_engines(url)  # the workers of the provisional start end with it, which is no restart

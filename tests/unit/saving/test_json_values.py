@@ -58,7 +58,9 @@ def test_flat_columns_have_no_field_that_the_previous_release_rejects():
     ("sample", "text", "expected"),
     [
         ([1], "[1.5, null]", [1.5, None]),
-        ([1.5], "[2]", [2.0]),
+        ([1.5], "[2]", [2]),
+        ([1], '{"a": 1}', {"a": 1}),
+        ({"a": 1}, "3", 3),
         ([1.5, np.nan, 2.5], "[null]", [np.nan]),
         ({"a": Decimal(1)}, '{"a": 0.10, "b": 0.10}', {"a": Decimal("0.10"), "b": 0.1}),
         (np.array([1], np.int8), "[1.5, 300]", np.array([1.5, 300])),
@@ -73,8 +75,7 @@ def test_sample_does_not_forbid_other_values(sample, text, expected):
     ("sample", "text", "cause"),
     [
         ([{"day": date.min}], '[{"day": "soon"}]', r"x\[0\].day: got 'soon'"),
-        ([1], '{"a": 1}', "expected an array"),
-        ({"a": 1}, "3", "expected an object"),
+        ((1, 2), '{"a": 1}', "expected an array"),
         ([1], "[1,", "not valid JSON"),
         (Decimal(1), "1e999999999", "digits"),
         (np.array([1]), '["1", "2"]', "array of the sample's type"),

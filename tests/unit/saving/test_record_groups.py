@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
 import json
-import time
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 import ensemblectl
-from ensemble_runtime.functions.shared_calls import CallCosts
-from ensemble_runtime.gateway.telemetry.record_columns import view_inputs, view_results
-from ensemble_runtime.tables.sent_records import SENT_RECORD, pack_record
+from ensemble_runtime.gateway.telemetry.record_columns import RECORD_SPEC, view_inputs, view_results
 from ensemble_runtime.transforms.base import InvalidItemError
 from ensemble_runtime.transforms.records import WHOLE_RESULT, Members, RunContext, UnfitResultError
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemblectl.manifest_file import read_manifest
 
-JSON_ROUTE = frozenset([WHOLE_RESULT])
+JSON_ROUTE = RunContext(frozenset(), None, writes_json=True)
 
 
 def add_columns(rows):
@@ -35,8 +34,8 @@ class CountingMember(Members):
         return {self._output: add_columns(rows)}
 
 
-@pytest.fixture(scope="module")
-def saved(tmp_path_factory):
+@pytest.fixture
+def saved(tmp_path):
     kept = {}
 
     def repeat(record):
@@ -48,67 +47,76 @@ def saved(tmp_path_factory):
             return {"y": kept["x"]}
         return {"y": record.get("y", float(outputs["m"].sum()))}
 
-    folder = tmp_path_factory.mktemp("groups")
+    return load_saved(tmp_path, repeat, total)
+
+
+def load_saved(folder, repeat, total):
     data = [{"x": 0.5, "rows": 1}, {"x": 1.5, "rows": 3}]
     report = ensemblectl.save(folder / "saved", {"m": (add_columns, repeat)}, total, data=data, verify=False)
     spec = read_manifest(report.manifest).ensemble.spec
     return load_chain(spec, fetch_transform_files(spec, folder / "cache")).transforms[0], spec
 
 
-def to_item(record):
-    return {SENT_RECORD: np.frombuffer(pack_record(record), np.uint8)}
-
-
-def run_group(transform, records, wanted=JSON_ROUTE, ensemble=None):
-    """Return the outcome of each record, and the rows of each call."""
+def run_group(transform, records, context=JSON_ROUTE, ensemble=None):
+    """Return the result or the error of each record as its own request, and the rows of each call."""
     member = CountingMember(transform)
-    outcomes = transform.run_group(list(map(to_item, records)), RunContext(wanted, member, lambda: ensemble))
-    return list(outcomes), member.calls
+    requests = [[transform.reader.read(dict(record))] for record in records]
+    context = replace(context, members=member, read_ensemble=lambda: ensemble)
+    outcomes = [outcome[0] for outcome in transform.run_requests(requests, context)]
+    return outcomes, member.calls
 
 
-@pytest.fixture(params=[True, False], ids=["slow members", "fast members"])
-def shares_calls(request, monkeypatch):
-    monkeypatch.setattr(CallCosts, "gains_from_sharing", request.param)
-    return request.param
+def read_values(results):
+    return [json.loads(result.text)["y"] for result in results]
 
 
-def test_records_share_a_call_and_keep_their_errors(saved, shares_calls):
-    records = [{"rows": 1}, *({"x": float(rows), "rows": rows} for rows in range(1, 6))]
+def test_records_share_a_call_and_keep_their_errors(tmp_path):
+    preprocessed = []
 
-    (error, *results), calls = run_group(saved[0], records)
+    def repeat(record):
+        preprocessed.append(record["x"])
+        return np.full((record["rows"], record.get("width", 2)), record["x"])
+
+    transform, _ = load_saved(tmp_path, repeat, lambda outputs, _: {"y": float(outputs["m"].sum())})
+    preprocessed = inspect.getclosurevars(transform._objects["preprocess"][0]).nonlocals["preprocessed"]
+    preprocessed.clear()
+    records = [
+        {"rows": 1},
+        *({"x": float(rows), "rows": rows} for rows in range(1, 6)),
+        {"x": 6, "rows": 1, "width": 7},
+    ]
+
+    (error, *results), calls = run_group(transform, records)
+
     assert isinstance(error, InvalidItemError)
-    assert [result["y"] for result in results] == [2, 8, 18, 32, 50]
-    assert calls == ([15] if shares_calls else [1, 2, 3, 4, 5])
+    assert read_values(results) == [2, 8, 18, 32, 50, 42]
+    assert calls == [15]
+    assert preprocessed == [1, 2, 3, 4, 5, 6]
 
 
-def test_state_on_a_branch_that_the_sample_lacks_belongs_to_its_record(saved, shares_calls):
+def test_state_on_a_branch_that_the_sample_lacks_belongs_to_its_record(saved):
     assert not saved[0].layout.keeps_state
-    results, _ = run_group(saved[0], [{"x": float(x), "rows": 1, "reads_state": True} for x in range(4)])
-    assert [result["y"] for result in results] == [0, 1, 2, 3]
-
-
-@pytest.mark.parametrize(("call_seconds", "expected"), [(0.1, False), (100, True)])
-def test_call_is_shared_only_if_it_costs_more_than_another_preprocessing(call_seconds, expected):
-    costs = CallCosts()
-    preprocessed = time.perf_counter() - call_seconds
-    costs.record(preprocessed - 10, preprocessed)
-    assert costs.gains_from_sharing is expected
+    at_load = inspect.getclosurevars(saved[0]._last_function).nonlocals["kept"]["x"]
+    values = [at_load, 7.0, at_load, 9.0]
+    results, _ = run_group(saved[0], [{"x": x, "rows": 1, "reads_state": True} for x in values])
+    assert read_values(results) == values
 
 
 @pytest.mark.parametrize("value", ["text", None, 2**60 + 1, [1.0, 2.0]])
 def test_result_that_no_tensor_holds_is_logged_whole_or_an_error(saved, value):
     record = {"x": 1.0, "rows": 1, "y": value}
-    (result,), _ = run_group(saved[0], [record])
-    assert json.loads(view_results(result)[WHOLE_RESULT].item()) == {"y": value}
-    assert json.loads(view_inputs(to_item(record), saved[0].context.items.inputs)[SENT_RECORD].item()) == record
-    (error,), _ = run_group(saved[0], [record], frozenset())
+    (result,), _ = run_group(saved[0], [record], replace(JSON_ROUTE, wanted=frozenset([WHOLE_RESULT])))
+    assert json.loads(result.text) == json.loads(view_results(result.tensors)[WHOLE_RESULT].item()) == {"y": value}
+    assert json.loads(view_inputs(record, saved[0].context.items.inputs)[RECORD_SPEC.name].item()) == record
+    (error,), _ = run_group(saved[0], [record], replace(JSON_ROUTE, writes_json=False))
     assert isinstance(error, UnfitResultError)
 
 
 def test_original_of_a_replaced_member_is_not_used(saved):
     transform, spec = saved
     records = [{"x": 1.0, "rows": 1, "width": 7}]
-    assert run_group(transform, records) == ([{"y": 7}], [])
+    results, calls = run_group(transform, records)
+    assert (read_values(results), calls) == ([7], [])
 
     (member,) = spec.members
     member = member.model_copy(update={"model": member.model.model_copy(update={"sha256": "0" * 64})})

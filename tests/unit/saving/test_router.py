@@ -11,7 +11,6 @@ import pytest
 import ensemblectl
 from ensemble_runtime.functions.predict.methods import route_method
 from ensemble_runtime.functions.predict.state import ModelState
-from ensemble_runtime.tables.sent_records import SENT_RECORD, pack_record
 from ensemble_runtime.transforms.records import Members, Place, RunContext
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemblectl.manifest_file import read_manifest
@@ -99,10 +98,9 @@ def test_changed_model_runs_its_own_method_until_it_is_changed_back(load_functio
 
     for _ in range(30):
         record = {"x": generator.uniform(1, 2), "change": change, "value": generator.choice([1.0, 2.0])}
-        item = {SENT_RECORD: np.frombuffer(pack_record(record), np.uint8)}
         calls = member.calls
-        (result,) = transform.run_records([item], RunContext(frozenset(), member))
-        assert result["prediction"] == pytest.approx(predict(record))
+        ((result,),) = transform.run_requests([[transform.reader.read(record)]], RunContext(frozenset(), member))
+        assert result.tensors["prediction"] == pytest.approx(predict(record))
         assert member.calls - calls == (record["value"] == 1)
 
 

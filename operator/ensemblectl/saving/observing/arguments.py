@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.functions.signatures import follow_annotations
 from ensemblectl.saving.observing.predict.arguments import read_predict
 from ensemblectl.saving.reading.definition import Definition, read_definition
 from ensemblectl.saving.reading.records.list_data import adapt_lists, is_list_data
@@ -40,6 +41,8 @@ def read_arguments(members: Any, last_function: Any, data: Any, *, predict: Any,
     """
     function = last_function if predict is None else predict
     entries = members if predict is None else {}  # the models of `predict` never get a record from the server
+    entries = _follow_member_annotations(entries)
+    function = follow_annotations(function, position=1 if predict is None else 0)
     entries, function, data = adapt_polars(entries, function, data, is_batched=batched)
     entries, function, data = adapt_texts(entries, function, data)
     has_list_records = callable(predict) and is_list_data(data)
@@ -54,3 +57,13 @@ def read_arguments(members: Any, last_function: Any, data: Any, *, predict: Any,
     else:
         definition = read_predict(members, function, record, is_batched=batched, is_frame=hasattr(data, "dtypes"))
     return Arguments(definition, data, sample, record, has_list_records)
+
+
+def _follow_member_annotations(members: Any) -> Any:
+    if not isinstance(members, Mapping):
+        return members
+    adapted = dict(members)
+    for name, entry in members.items():
+        if has_function(entry):
+            adapted[name] = (entry[0], follow_annotations(entry[1]))
+    return adapted

@@ -1,6 +1,7 @@
 """Chooses what stands for a missing value, in the columns for which the sample does not show that.
 
-A record function gets None, as `json.loads` returns it, unless the code needs NaN. A DataFrame has its own default.
+A record function gets None, as `json.loads` returns it. If it fails on that, so does the request. Only a DataFrame's
+column of objects, which may hold None or NaN, gets the one that the code accepts.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
 def choose_nulls(plain: PlainEnsemble, sample: Sample, layout: Record, warnings: list[str]) -> Record:
     """Return the layout with the null that the code accepts, and warn if it treats None and NaN differently."""
     columns = {column.name: column for column in layout.columns}
-    undecided = _list_undecided(plain, sample, layout.columns)
-    groups = [[column] for column in undecided[:MAX_PROBED_COLUMNS]]
-    others = [column for column in undecided[MAX_PROBED_COLUMNS:] if _is_in_record(plain, column)]
-    if others:  # a wide table would take long
-        groups.append(others)
+    probed = []
+    for column in _list_undecided(plain, sample, layout.columns):
+        if _is_in_record(plain, column):
+            columns[column.name] = column.model_copy(update={"null": "None"})
+        else:
+            probed.append(column)
 
     guessed: dict[str, list[str]] = {}
-    for group in groups:
-        takes_none, is_guess = _probe_group(plain, sample, group)
-        for column in group:
-            null: Null = "None" if takes_none else _get_marker(column)
-            columns[column.name] = column.model_copy(update={"null": null})
-            if is_guess:
-                guessed.setdefault(null, []).append(str(column.name))
+    for column in probed[:MAX_PROBED_COLUMNS]:
+        takes_none, is_guess = _probe_column(plain, sample, column)
+        null: Null = "None" if takes_none else _get_marker(column)
+        columns[column.name] = column.model_copy(update={"null": null})
+        if is_guess:
+            guessed.setdefault(null, []).append(str(column.name))
     for guess, names in guessed.items():
         warnings.append(
             f"{format_names(names)}: None and NaN give different results, and a missing value is taken for {guess}; "
@@ -44,11 +45,11 @@ def choose_nulls(plain: PlainEnsemble, sample: Sample, layout: Record, warnings:
     return layout.model_copy(update={"columns": tuple(columns.values())})
 
 
-def _probe_group(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> tuple[bool, bool]:
-    """Return whether some columns get None, and whether that is a guess which changes the result."""
-    prefers_none = _is_in_record(plain, columns[0]) or columns[0].null == "None"
-    with_none = plain.try_change(sample, {column.name: None for column in columns})
-    with_nan = plain.try_change(sample, {column.name: resolve_null(_get_marker(column)) for column in columns})
+def _probe_column(plain: PlainEnsemble, sample: Sample, column: Column) -> tuple[bool, bool]:
+    """Return whether a column gets None, and whether that is a guess which changes the result."""
+    prefers_none = column.null == "None"
+    with_none = plain.try_change(sample, {column.name: None})
+    with_nan = plain.try_change(sample, {column.name: resolve_null(_get_marker(column))})
     if with_none is None:
         return with_nan is None and prefers_none, False
     if with_nan is None:

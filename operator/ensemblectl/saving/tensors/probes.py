@@ -73,7 +73,7 @@ def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Pat
     missing += _run_all(plain, sample, [{column.name: "" for column in texts}] if texts else [])
     if not any(model.is_network for model in plain.definition.models):  # an export may treat infinity differently
         missing += _probe_number(plain, sample, layout.columns, ColumnType.FLOAT, lambda _: math.inf)
-    fractions = _probe_fractions(plain, sample, layout, features if has_dtypes else layout.columns, has_dtypes)
+    fractions = _probe_fractions(plain, sample, layout, features, has_dtypes)
     missing += fractions
     first = plain.run(sample.take([0]))
     results = []
@@ -139,7 +139,7 @@ def _probe_fractions(
 
 
 def _drop_identifiers(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> list[Column]:
-    """Leave out the integers and texts that a result copies. A synthetic null would change that result's datatype."""
+    """Leave out the integers and texts that a result copies. A synthetic value would change its datatype."""
     candidates = [column for column in columns if column.type in (ColumnType.INTEGER, ColumnType.TEXT)]
     candidates = [column for column in candidates if column.value_type is None]
     if plain.definition.combine is None or not candidates:

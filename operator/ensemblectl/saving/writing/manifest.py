@@ -77,14 +77,13 @@ def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Map
         postprocess=rule is not None and signature.results is not None,
         predict=signature.layout.predict is not None,
         named_results=_has_named_results(signature),
-        exact_results=signature.layout.predict is not None,
-        sent_records=not signature.layout.takes_frames,
+        exact_results=signature.results is not None,
     )
     return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}
 
 
 def _has_named_results(signature: Signature) -> bool:
-    if signature.layout.predict is None or is_whole_result(signature.results or ()):
+    if signature.results is None or is_whole_result(signature.results):
         return False
     return has_names(signature.runs[0].results[0].whole)
 

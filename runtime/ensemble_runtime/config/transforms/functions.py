@@ -44,8 +44,8 @@ class FunctionsOptions(TransformOptions):
     batched: bool = Field(False, description="The functions run once for the records of many requests.")
     postprocess: bool = Field(False, description="The last function gets the rule's output, and not each member's.")
     predict: bool = Field(False, description="One function calls the members, and returns the results.")
-    named_results: bool = Field(False, description="`predict` returns a mapping, so even a single output has its name.")
-    sent_records: bool = Field(False, description="The functions get the records of a JSON request as they were sent.")
+    named_results: bool = Field(False, description="The result is a mapping, so even a single output has its name.")
+    sent_records: bool = Field(False, description="It has no effect: record functions always get the JSON as sent.")
     exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
     list_records: bool = Field(False, description="Each record is a bare list, which the only input holds.")
     side_effects: bool = Field(
@@ -64,8 +64,8 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("files differ in size and cannot be batched; remove `batched`")
         if self.postprocess and self.outputs is None:
             raise ValueError("`postprocess` needs `outputs`; save the ensemble again")
-        if self.batched and (self.predict or self.sent_records):
-            raise ValueError("`batched` excludes `predict` and `sentRecords`; save the ensemble again")
+        if self.batched and self.predict:
+            raise ValueError("`batched` excludes `predict`; save the ensemble again")
         if self.gpu is not None and not self.predict:
             raise ValueError("`gpu` needs `predict`; remove it")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)

@@ -15,10 +15,9 @@ that includes both sets of workers.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
-from ensemble_runtime.dispatch.transforms.tasks import Task, TaskState
-from ensemble_runtime.dispatch.transforms.workers import WorkerConnection
+from ensemble_runtime.dispatch.transforms.tasks import Task, TaskState, WorkerConnection
 
 
 class MemoryAdmission:
@@ -49,10 +48,10 @@ class MemoryAdmission:
         task.state = TaskState.QUEUED
         self._waiting.append(task)
 
-    def admit_tasks(self, tasks_in_workers: Container[Task]) -> Iterator[Task]:
+    def admit_tasks(self) -> Iterator[Task]:
         """Release the reservations that have ended, and yield the waiting items that fit now."""
         self._admitted = [
-            task for task in self._admitted if task.state is not TaskState.ENDED or task in tasks_in_workers
+            task for task in self._admitted if task.state is not TaskState.ENDED or task.worker is not None
         ]
         free_bytes = self._budget_bytes - sum(map(_get_memory_bytes, self._admitted))
         self._waiting = _sort_live_tasks(self._waiting)

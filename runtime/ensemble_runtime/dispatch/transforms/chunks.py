@@ -13,10 +13,9 @@ from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.dispatch.transforms.leases import TaskResult
-from ensemble_runtime.dispatch.transforms.tasks import Chunk, Task
+from ensemble_runtime.dispatch.transforms.tasks import Chunk, Job, Task
 from ensemble_runtime.shm.transform_channel import Merge, Shapes, Start
 from ensemble_runtime.transforms.base import Array, Tensors
-from ensemble_runtime.transforms.records import ON_ORIGINALS
 
 _MAX_INLINE_BYTES = 2**22
 """Copying this much takes a few milliseconds."""
@@ -73,10 +72,6 @@ def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool, compares_r
     job = task.job
     options = job.options
     start = Start(task.number, task.inputs, job.wanted, max_rows, options.request_id, is_merged=bool(job.requests))
-    if task.is_group:
-        return start._replace(group=[record.inputs for record in job.records.values()])
-    if task.uses_originals:
-        return start._replace(wanted=job.wanted | {ON_ORIGINALS})
     compares_results = options.disagreement and not compares_rows
     if keeps_outputs or not (options.individually or compares_results):
         return start
@@ -85,13 +80,20 @@ def describe_start(task: Task, max_rows: int, *, keeps_outputs: bool, compares_r
 
 def _want_member_outputs(start: Start, task: Task, *, compares_results: bool) -> Start:
     job = task.job
+    wanted = name_member_outputs(job) if job.options.individually else job.wanted
+    if not compares_results:
+        return start._replace(wanted=wanted)
     config = job.pipeline.config
     weights = {member.name: member.weight for member in config.members if not member.shadow}
-    names = set(job.wanted) if job.options.individually else set()
-    if compares_results:
-        names.add(config.outputs[compared_output(config.outputs) or 0].name)
-    wanted = job.wanted | {format_member_output(name, member) for name in names for member in weights}
-    return start._replace(wanted=wanted, weights=weights if compares_results else None)
+    compared = config.outputs[compared_output(config.outputs) or 0].name
+    wanted |= {format_member_output(compared, member) for member in weights}
+    return start._replace(wanted=wanted, weights=weights)
+
+
+def name_member_outputs(job: Job) -> frozenset[str]:
+    """Return the outputs that a request wants, with each member's own."""
+    members = [member.name for member in job.pipeline.config.members if not member.shadow]
+    return job.wanted | {format_member_output(name, member) for name in job.wanted for member in members}
 
 
 def copy_disagreement(chunk: Chunk) -> dict[str, Array]:
@@ -149,15 +151,15 @@ def record_unknown_categories(chunk: Chunk, *, is_batched: bool) -> None:
     for member, columns in chunk.lease.read_unknown_categories(is_counted=True).items():
         for column, rows in columns.items():
             for row in rows:
-                task = _find_owner(chunk, row)
-                if task is None:
-                    continue
-                item = task.first_item + row if is_batched else task.first_item
-                task.job.lease.unknown_categories.setdefault(member, {}).setdefault(column, []).append(item)
+                task, item = _find_owner(chunk, row, is_batched=is_batched)
+                if task is not None:
+                    task.job.lease.add_unknown_category(member, column, item)
 
 
-def _find_owner(chunk: Chunk, row: int) -> Task | None:
-    """Return the task whose item has made a row, unless that has ended."""
-    if not chunk.task.is_group:
-        return chunk.task
-    return chunk.task.job.records.get(chunk.owners[row])
+def _find_owner(chunk: Chunk, row: int, *, is_batched: bool) -> tuple[Task | None, int]:
+    """Return the task that has made a row, unless that has ended, and the position of its item in the request."""
+    task = chunk.task
+    if not chunk.owners or chunk.hands_over:
+        return task, task.first_item + row if is_batched else task.first_item
+    number, item = chunk.owners[row]
+    return None if task.worker is None else task.worker.tasks.get(number), item

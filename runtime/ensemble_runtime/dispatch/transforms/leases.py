@@ -14,7 +14,6 @@ from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.transforms.item_format import InputShapes, ItemFormat
 from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX
-from ensemble_runtime.tables.sent_records import SENT_RECORD
 from ensemble_runtime.transforms.base import Array, Tensors, add_batch_axis, slice_rows, take_row
 from ensemble_runtime.transforms.records import WHOLE_RESULT, measure_whole_result
 from ensemble_runtime.util.wire_elements import measure_elements
@@ -96,8 +95,17 @@ class ItemLease:
         self.shapes = shapes
         self._padded_shapes = shapes
         self.size = size
+        self.body: bytes | None = None
+        """The unopened JSON of a request to saved record functions, in place of inputs. A worker corrects `rows`."""
+        self.body_id: str | None = None
+        self.is_columnar = False
+        """See `SentRequest`."""
+        self.keeps_records = False
         self.records: Sequence[bytes] = ()
-        """Each item as it was sent. The lease then has only the first inputs of the signature, if any."""
+        """With `keeps_records`, and for a long request: the result of `pack_record` for each record of its body."""
+        self.writes_json = False
+        self.texts: dict[int, Sequence[bytes]] = {}
+        """With `writes_json`: the JSON of the results of each task, by the index of its first item."""
         self.accepts_whole_results = False
         """Whether a task's result may be `WHOLE_RESULT` in place of its outputs."""
         self.progress = 0.0
@@ -126,10 +134,6 @@ class ItemLease:
         items = sum(lease.rows for lease in leases)
         size = sum(lease.size for lease in leases)
         return ItemLease(first._format, items, first.shapes, inputs, size)
-
-    def make_placeholder(self) -> ItemLease:
-        """Return a lease of one item without inputs, for a job that is no request."""
-        return ItemLease(self._format, 1, (), (), 0)
 
     @property
     def has_whole_results(self) -> bool:
@@ -191,8 +195,6 @@ class ItemLease:
                 files[spec.name] = list(_split_files(data))
             else:
                 tensors[spec.name] = data.view(spec.numpy).reshape(self.rows, *shape)
-        if self.records:
-            files[SENT_RECORD] = [np.frombuffer(record, np.uint8) for record in self.records]
         if self._is_batched and self.rows <= self.task_items:
             return [tensors]
         if self._is_batched:
@@ -222,6 +224,14 @@ class ItemLease:
         """See `port.Lease.disagreement`."""
         signals = [result.disagreement for result in self._list_results()]
         return {name: np.concatenate([signal[name] for signal in signals]) for name in signals[0]}
+
+    def add_unknown_category(self, member: str, column: str, item: int) -> None:
+        """Record that a member was not trained on an item's category in a column."""
+        self.unknown_categories.setdefault(member, {}).setdefault(column, []).append(item)
+
+    def list_texts(self) -> list[bytes]:
+        """Return the JSON of each record's result."""
+        return [text for first_item in sorted(self.texts) for text in self.texts[first_item]]
 
     def read_unknown_categories(self, *, is_counted: bool) -> dict[str, dict[str, list[int]]]:
         """Return the items with unknown categories, by member and column. Their rows have been counted already."""

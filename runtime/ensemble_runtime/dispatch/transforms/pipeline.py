@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.base import ItemSignature
-from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched
+from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched, runs_records
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import (
     Health,
@@ -20,7 +20,9 @@ from ensemble_runtime.dispatch.port import (
     RequestTooLargeError,
 )
 from ensemble_runtime.dispatch.transforms.item_format import InputShapes, ItemFormat
+from ensemble_runtime.dispatch.transforms.item_scheduler import ItemScheduler
 from ensemble_runtime.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.record_scheduler import RecordScheduler
 from ensemble_runtime.dispatch.transforms.scheduler import TaskScheduler
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import TransformLink
@@ -30,6 +32,7 @@ from ensemble_runtime.transforms.records import WHOLE_RESULT
 _SMALL_REQUEST_BYTES = 2**18
 """Such requests do not wait for the memory that large ones hold. `serving.queueRequests` bounds them."""
 _RETRY_AFTER = 1.0
+_NO_OUTPUTS = frozenset[str]()
 
 
 def _has_sliced_requests(config: RuntimeConfig) -> bool:
@@ -74,8 +77,9 @@ class TransformDispatcher:
         self._published_requests = arena.transforms.requests
         self._gateway = gateway
         self._published_requests[gateway] = 0
-        create_scheduler = partial(TaskScheduler, arena, loop, self.max_items, self._budget, gateway)
-        self.schedulers = list(map(create_scheduler, range(WORKER_SETS)))
+        scheduler_class = RecordScheduler if runs_records(config) else ItemScheduler
+        create_scheduler = partial(scheduler_class, arena, loop, self.max_items, self._budget, gateway)
+        self.schedulers: list[TaskScheduler] = [create_scheduler() for _ in range(WORKER_SETS)]
         """By set of workers. A candidate that hangs therefore holds back no request of the current version."""
         self.schedulers[0].share_memory_budget(self.schedulers[1])
         loop.add_reader(link.gateway_end.fileno(), self._accept_worker, arena, link)
@@ -104,9 +108,7 @@ class TransformDispatcher:
             items += sum(job.lease.rows for job in scheduler.jobs.values() if not job.options.is_background)
         return items
 
-    def lease(
-        self, items: int, shapes: InputShapes, sizes: Sequence[int] = (), records: Sequence[bytes] = ()
-    ) -> ItemLease:
+    def lease(self, items: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
         """Allocate memory for the inputs of a request. `sizes` has the bytes of files and unpadded texts.
 
         Raises:
@@ -116,7 +118,17 @@ class TransformDispatcher:
         if items > self.max_items:
             raise RequestTooLargeError(f"{items} items exceed the limit per request of {self.max_items}")
         sizes = self._format.measure_inputs(items, shapes, sizes)
-        size = sum(sizes) + sum(map(len, records))
+        self._admit(sum(sizes))
+        return ItemLease(self._format, items, shapes, self._format.allocate(items, shapes, sizes), sum(sizes))
+
+    def lease_body(self, body: bytes) -> ItemLease:
+        """Like `lease`, for the unopened JSON of a request to saved record functions."""
+        self._admit(len(body))
+        lease = ItemLease(self._format, 1, (), (), len(body))
+        lease.body = body
+        return lease
+
+    def _admit(self, size: int) -> None:
         if size > self._budget:
             raise RequestTooLargeError(
                 f"the inputs need {size >> 20} MiB, expected at most {self._budget >> 20}; send fewer items, or raise "
@@ -126,10 +138,7 @@ class TransformDispatcher:
             raise OverloadedError(f"{self.in_flight} requests are in the pipeline; try again later", _RETRY_AFTER)
         if size > _SMALL_REQUEST_BYTES and self._held_bytes + size > self._budget:
             raise OverloadedError(f"items of {self._held_bytes >> 20} MiB are waiting; try again later", _RETRY_AFTER)
-        lease = ItemLease(self._format, items, shapes, self._format.allocate(items, shapes, sizes), size)
-        lease.records = records
         self._count(1, size)
-        return lease
 
     def release(self, lease: ItemLease) -> None:
         """Release a lease at any time. If it has no outcome yet, its work is cancelled and it gets none."""
@@ -163,6 +172,7 @@ class ItemPipeline:
         self.rows = rows
         self.config = rows.config
         self.max_rows = dispatcher.max_items
+        self.lease_body = dispatcher.lease_body
         self._dispatcher = dispatcher
         self._scheduler = dispatcher.schedulers[worker_set]
         self._name_outputs = lru_cache(partial(_name_outputs, dispatcher.signature))
@@ -172,16 +182,17 @@ class ItemPipeline:
         """See `port.Pipeline.in_flight`."""
         return self._dispatcher.in_flight
 
-    def lease(
-        self, rows: int, shapes: InputShapes, sizes: Sequence[int] = (), records: Sequence[bytes] = ()
-    ) -> ItemLease:
+    def lease(self, rows: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
         """See `TransformDispatcher.lease`."""
-        return self._dispatcher.lease(rows, shapes, sizes, records)
+        return self._dispatcher.lease(rows, shapes, sizes)
 
     def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
-        wanted = self._name_outputs(options.outputs, lease.accepts_whole_results)
+        # The prediction log has asked for the records by now, and reads their tensors too.
+        needs_tensors = lease.keeps_records or not lease.writes_json
+        wanted = self._name_outputs(options.outputs, lease.accepts_whole_results) if needs_tensors else _NO_OUTPUTS
         if self._dispatcher.on_answered is not None and not options.is_background:
+            lease.keeps_records = True
             done = partial(self._report_outcome, lease, done)
         self._scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)
 

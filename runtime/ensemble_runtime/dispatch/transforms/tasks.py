@@ -1,4 +1,7 @@
-"""The state of the work in the dispatcher: a request is a `Job`, which has `Task`s, whose rows travel in `Chunk`s."""
+"""The state of the work in the dispatcher.
+
+A request is a `Job`, which has `Task`s, whose rows travel in `Chunk`s. A `WorkerConnection` holds the started tasks.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,12 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from typing import cast
 
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.shm.transform_channel import Command, FrameDecoder, RecordSource, Reply, encode_frame
 from ensemble_runtime.transforms.base import Tensors
 
 BULK_ROWS = 16
@@ -33,9 +38,9 @@ class Job:
     wanted: frozenset[str]
     before_submit: Callable[[RowLease], None]
     tasks: list[Task] = field(default_factory=list)
-    """With batched transforms, it is empty until the job starts by itself."""
+    """With batched transforms, it is empty until the job starts. Saved record functions have only unfinished ones."""
     unstarted: deque[Task] = field(default_factory=deque)
-    """Without batched transforms: the items that wait for a worker."""
+    """Without batched transforms: the tasks that wait for a worker."""
     outcome: Outcome = COMPLETE
     """The outcomes of its rows so far, merged."""
     result_bytes: int = 0
@@ -46,9 +51,12 @@ class Job:
     merged_job: Job | None = None
     """For a request: the merged job that holds its rows now."""
     runs_alone: bool = False
-    """Whether its merged job has failed."""
-    records: dict[int, Task] = field(default_factory=dict)
-    """For a group: its records that have not ended, by position; see `groups`."""
+    """Whether work that it shared with other requests has failed."""
+    records: Sequence[bytes | Tensors] = ()
+    """With saved record functions: its records, unless its body is unopened or is a single task."""
+    next_item: int = 0
+    """The first of `records` that has no task yet."""
+    finished_items: int = 0
 
     def is_due(self, time: float) -> bool:
         """Return whether its timeout ends by some time."""
@@ -93,16 +101,19 @@ class TaskState(Enum):
 
 @dataclass(slots=True, eq=False)
 class Task:
-    """One item, or all items of a request if the transforms are batched, or a slice of a large table."""
+    """One item, or all items of a request if the transforms are batched, or a slice of a request."""
 
     number: int
     job: Job
     first_item: int
-    inputs: Tensors
+    inputs: Tensors = field(default_factory=dict)
     """Kept until the end, in case the worker dies."""
+    source: RecordSource = None
+    count: int = 1
+    """With saved record functions: its records in place of `inputs`, and their number."""
+    worker: WorkerConnection | None = None
+    """The worker that holds it."""
     state: TaskState = TaskState.QUEUED
-    started_at: float = 0.0
-    """The time at which its worker got it, on the event loop's clock."""
     has_crashed: bool = False
     """Whether a worker died while it had this task. The task is then retried alone."""
     was_killed: bool = False
@@ -117,13 +128,16 @@ class Task:
     """With `postprocess`: the members' disagreement on each predicted chunk, if the request asks for it."""
     drop_timer: asyncio.TimerHandle | None = None
     """Runs from its abandonment until its worker confirms that."""
-    group: Job | None = None
-    """For a record: the group that holds it now."""
-    is_group: bool = False
-    runs_alone: bool = False
-    """Whether it has been started again, and therefore joins no group."""
-    uses_originals: bool = False
-    """See `ON_ORIGINALS`."""
+
+    def send(self, command: Command) -> None:
+        """Send a command to the worker that holds it."""
+        assert self.worker is not None
+        self.worker.send(command)
+
+    @property
+    def is_predicting(self) -> bool:
+        """Whether the members have some of its rows."""
+        return any(chunk.state is ChunkState.PREDICTING for chunk in self.chunks)
 
     @property
     def rows_in_flight(self) -> int:
@@ -164,8 +178,82 @@ class Chunk:
     """See `Offer.needs_members`."""
     only: tuple[str, ...] | None = None
     """See `Offer.only`."""
-    owners: Sequence[int] = ()
+    owners: Sequence[tuple[int, int]] = ()
     """See `Offer.owners`."""
+    hands_over: bool = False
+    """See `Offer.hands_over`."""
     state: ChunkState = ChunkState.FILLING
     missing: Collection[str] = ()
     """The members that are not in its outcome."""
+
+
+class WorkerConnection(asyncio.Protocol):
+    """The connection to one process of a transform worker."""
+
+    _transport: asyncio.Transport
+
+    def __init__(
+        self,
+        worker: int,
+        pid: int,
+        on_reply: Callable[[WorkerConnection, Reply], None],
+        on_lost: Callable[[WorkerConnection], None],
+    ) -> None:
+        self.worker = worker
+        self.pid = pid
+        self.tasks: dict[int, Task] = {}
+        """The tasks whose end the worker has not reported, by number."""
+        self.is_lost = False
+        self.watched_task = 0
+        self.running_since = 0.0
+        """With saved record functions: the task that it has begun last, and about when."""
+        self.has_revoked_tasks = False
+        """Whether it is stuck in such a task, so that it gets no others."""
+        self.has_failed_call = False
+        """Whether it has not confirmed a `CallFailed` yet."""
+        self._on_reply = on_reply
+        self._on_lost = on_lost
+        self._decoder = FrameDecoder()
+        self._outbox: list[Command] = []
+
+    @property
+    def is_preprocessing(self) -> bool:
+        """Whether it has a task that has offered no row yet, or an abandoned one that may still be running."""
+        return any(task.state is not TaskState.STREAMING for task in self.tasks.values())
+
+    @property
+    def is_retrying(self) -> bool:
+        """Whether it has a task during which another worker has died."""
+        return any(task.has_crashed for task in self.tasks.values())
+
+    def count_tasks(self) -> int:
+        """Return the number of its tasks."""
+        return len(self.tasks)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See `asyncio.Protocol`."""
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`."""
+        for reply in self._decoder.feed(data):
+            self._on_reply(self, cast(Reply, reply))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See `asyncio.Protocol`."""
+        self.is_lost = True
+        self._on_lost(self)
+
+    def abort(self) -> None:
+        """Close the connection of a process that has exited."""
+        self._transport.abort()
+
+    def send(self, command: Command) -> None:
+        """Add a command to the next `flush`."""
+        self._outbox.append(command)
+
+    def flush(self) -> None:
+        """Write the commands as one frame."""
+        if self._outbox and not self._transport.is_closing():
+            self._transport.writelines(encode_frame(self._outbox))
+        self._outbox = []

@@ -31,7 +31,7 @@ class RowWindow:
         self.size = count_window_rows(max(batch_rows.values()), max_rows)
         row_bytes = sum(spec.row_bytes for spec in config.inputs)
         self.group_rows = max(1, min(self.size, _MAX_CHUNK_BYTES // row_bytes))
-        """The most rows of a group of records in one lease. Smaller leases would break the group up."""
+        """The most rows of saved record functions in one lease. Smaller leases would break a shared call up."""
         self.chunk_rows = max(1, min(self.size // _CHUNKS_PER_WINDOW, self.group_rows))
         """The most rows of an item in one lease."""
         self._cells_per_member = max(Counter(cell.member for cell in config.cells).values())
@@ -48,7 +48,7 @@ class RowWindow:
 
     def get_lease_rows(self, task: Task) -> int:
         """Return the most rows of a task in one lease."""
-        return self.group_rows if task.is_group else self.chunk_rows
+        return self.chunk_rows if task.source is None else self.group_rows
 
     def count_allowed_rows(self, task: Task, now: float) -> int:
         """Return how many more rows an item may lease now. An item without rows in flight always gets some."""

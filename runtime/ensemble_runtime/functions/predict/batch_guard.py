@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Sequence
+from typing import TypeVar
 
 import numpy as np
 
@@ -18,7 +19,7 @@ from ensemble_runtime.verification.comparison import ListVaryingKeys, is_same_re
 _SAMPLE_INTERVAL = 50
 """After a sample, this multiple of its time passes, so samples take under 2% of the time."""
 
-RunBatch = Callable[[Sequence[Tensors]], Sequence[Tensors]]
+RecordT = TypeVar("RecordT")
 
 
 class BatchGuard:
@@ -36,13 +37,16 @@ class BatchGuard:
         self._next_sample_seconds = 0.0
         self._random = np.random.default_rng(0)
 
-    def find_dependent_output(self, run: RunBatch, items: Sequence[Tensors], results: Sequence[Tensors]) -> str | None:
+    def find_dependent_output(
+        self, run: Callable[[Sequence[RecordT]], Sequence[Tensors]], items: Sequence[RecordT]
+    ) -> str | None:
         """If a sample is due, return the name of an output that a random record has only beside these neighbours."""
         started = self._read_seconds()
         if started < self._next_sample_seconds:
             return None
         position = int(self._random.integers(len(items)))
         try:
+            results = run(items)
             among_copies = run([items[position]] * len(items))
             name = self._find_difference(results[position], among_copies[position])
             if name is None:

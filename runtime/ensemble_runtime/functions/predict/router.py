@@ -50,7 +50,6 @@ class RecordCalls:
     members: Members
     replaced: Collection[str] = ()
     """The members whose files were not built from the models, and whose outputs therefore define the result."""
-    has_used_members: bool = False
     shared: deque[_SharedCall] = field(default_factory=partial(deque, maxlen=_MAX_SHARED_CALLS))
     pid: int = field(default_factory=os.getpid)
 
@@ -67,6 +66,7 @@ class Router:
         self._record: RecordCalls | None = None
         self._lock = threading.RLock()
         """The function may call its models from several threads, but the members take one call at a time."""
+        self._computing_thread: int | None = None
 
     def install(self) -> ExitStack:
         """Replace the methods that have a member. Closing the result restores them."""
@@ -96,6 +96,10 @@ class Router:
         finally:
             with self._lock:  # a thread of the function may still wait for a member
                 self._record = None
+
+    def is_program_calling(self) -> bool:
+        """Return whether a call in this thread comes from a record's code, and not from a member or its loading."""
+        return self._record is not None and self._computing_thread != threading.get_ident()
 
     def _call_model(self, route: Route, state: ModelState, own: Method, args: Arguments, kwargs: Keywords) -> Any:
         record = self._record
@@ -147,15 +151,17 @@ class Router:
         if rows is None:
             return _UNFIT
         with self._lock:
-            outputs = self._take_outputs(record, route, rows) if self._record is record else {}
+            self._computing_thread = threading.get_ident()
+            try:
+                outputs = self._take_outputs(record, route, rows) if self._record is record else {}
+            finally:
+                self._computing_thread = None
         if format_member_output(route.member.output.tensors[0], route.member.member) not in outputs:
             return _UNFIT
         try:
-            output = route.codec.decode_output(route.member, outputs)
+            return route.codec.decode_output(route.member, outputs)
         except TypeError:  # a serialized output may have a class that the sample lacks
             return _UNFIT
-        record.has_used_members = True
-        return output
 
     def _take_outputs(self, record: RecordCalls, route: Route, rows: Tensors) -> Tensors:
         """Cells run side by side, so all that usually get these arguments start now, and their outputs are kept."""

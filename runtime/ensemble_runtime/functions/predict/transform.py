@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import zipfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
-from functools import partial
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
+from itertools import chain
+from typing import Any, cast
 
 import numpy as np
 
@@ -14,32 +14,35 @@ from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive
-from ensemble_runtime.functions.layout import MODELS_KEY
-from ensemble_runtime.functions.member import concatenate
+from ensemble_runtime.functions.layout import MODELS_KEY, Record
 from ensemble_runtime.functions.predict.batch_guard import BatchGuard
 from ensemble_runtime.functions.predict.devices import prepare_placement
 from ensemble_runtime.functions.predict.recognition import Recognizer
 from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
 from ensemble_runtime.functions.predict.routes import list_routes
 from ensemble_runtime.functions.predict.state import ModelState
+from ensemble_runtime.functions.project.entry import get_project_function
 from ensemble_runtime.functions.project.loading import load_project
-from ensemble_runtime.functions.records import Items
-from ensemble_runtime.functions.result_values import split_result
-from ensemble_runtime.functions.row_order import check_row_order
+from ensemble_runtime.functions.records import Items, RecordArguments, join_tensors
+from ensemble_runtime.functions.result_writer import RecordResult
+from ensemble_runtime.functions.row_order import PermutedRowsError, check_row_order
+from ensemble_runtime.functions.sent_frames import group_records
+from ensemble_runtime.functions.sent_records import SentRecord
+from ensemble_runtime.functions.signatures import has_params, unwrap_function
 from ensemble_runtime.functions.splits import CallsSplit
 from ensemble_runtime.functions.structures import pad_rows
-from ensemble_runtime.functions.transform import SavedRecordFunctions
+from ensemble_runtime.functions.transform import RequestOutcome, Requests, SavedRecordFunctions, describe_failure
 from ensemble_runtime.tables.frames import group_rows
+from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import (
     Array,
-    InvalidItemError,
     Split,
     Tensors,
     TransformContext,
     TransformError,
 )
 from ensemble_runtime.transforms.chain import count_rows
-from ensemble_runtime.transforms.records import ON_ORIGINALS, Members, Outcome, RunContext
+from ensemble_runtime.transforms.records import Members, RunContext
 from ensemble_runtime.verification.known_outputs import KnownOutputs
 
 _NAME = "predict"
@@ -53,7 +56,8 @@ class PredictFunction(SavedRecordFunctions):
         assert self.layout.predict is not None
         self._is_batched = self.layout.predict.is_batched
         self._digests = self.layout.predict.digests
-        self.shares_calls = self._is_batched and not self.layout.predict.runs_alone
+        self.is_vectorized = self._is_batched and not self.layout.predict.runs_alone
+        self.shares_calls = self.is_vectorized and not options.side_effects
         routes = list_routes(self.layout, self._rows)
         self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
         routed = {route.call.model for route in routes}
@@ -78,6 +82,8 @@ class PredictFunction(SavedRecordFunctions):
             methods.setdefault(call.model, set()).add(call.method)
         with apply_placement(self._objects[PLACEMENT_KEY]):
             root = load_project(self.context.files)
+        if has_params(unwrap_function(get_project_function())):
+            self._functions_with_params.add(_NAME)
         recognizer = Recognizer(identities, methods, str(root), self._router.attach)
         recognizer.attach_loaded_models()
         return recognizer
@@ -97,73 +103,127 @@ class PredictFunction(SavedRecordFunctions):
             self._replaced = ensemble, frozenset(names)
         return self._replaced[1]
 
-    def run_group(self, items: Sequence[Tensors], context: RunContext) -> Iterator[Outcome]:
-        """See `RecordTransform.run_group`."""
-        results = None
-        if self.shares_calls and len(items) > 1 and context.can_merge():
-            with suppress(InvalidItemError, TransformError):  # alone, only the record at fault gets the error
-                results = self._run_guarded_batch(items, context)
-        yield from super().run_group(items, context) if results is None else results
+    def run_requests(self, requests: Requests, context: RunContext) -> Iterator[RequestOutcome]:
+        """See `SavedRecordFunctions.run_requests`."""
+        merged = self._run_merged(requests, context) if len(requests) > 1 else None
+        first = 0
+        for records in requests:
+            if merged is None:
+                yield self._run_request(records, first, context)
+            else:
+                yield self._write_results(records, merged[first : first + len(records)], context)
+            first += len(records)
 
-    def _run_guarded_batch(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors] | None:
-        run = partial(self.run_records, context=context)
-        results = run(items)
-        output = self._guard.find_dependent_output(run, items, results)
+    def _run_request(self, records: Sequence[RecordArguments], first: int, context: RunContext) -> RequestOutcome:
+        """Run the records of one request, which begin at a position among all that run together."""
+        context.members.position = first
+        if self.is_vectorized:
+            try:
+                return self._write_results(records, self._call_vectorized(records, context), context)
+            except Exception as error:  # the worker reports it, and continues with the next request
+                return describe_failure(error, records[0], 0 if len(records) == 1 else None)
+
+        results = []
+        for position, record in enumerate(records):
+            context.members.position = first + position
+            try:
+                results.append(self._results.write(self._call_with_record(record, context), context))
+            except Exception as error:
+                return describe_failure(error, record, position)
+            finally:
+                record.close()
+        return results
+
+    def _write_results(
+        self, records: Sequence[RecordArguments], values: Sequence[Any], context: RunContext
+    ) -> RequestOutcome:
+        results: list[RecordResult] = []
+        try:
+            for value in values:
+                results.append(self._results.write(value, context))
+        except Exception as error:
+            return describe_failure(error, records[len(results)], len(results))
+        return results
+
+    def _call_with_record(self, record: RecordArguments, context: RunContext) -> Any:
+        if self._is_batched:
+            return self._call_with_batch([record], context)[0]
+        return self._call_predict(self._make_argument([record], is_last=True), record.params, context)
+
+    def _run_merged(self, requests: Requests, context: RunContext) -> list[Any] | None:
+        """Return the values of several requests from shared calls, or None if each request must run alone.
+
+        That repeats the function, which is why one with side effects never shares a call.
+        """
+        if not context.can_merge():
+            return None
+        records = list(chain.from_iterable(requests))
+        context.members.position = 0
+        try:
+            values = self._call_vectorized(records, context)
+            output = self._find_dependent_output(records, context)
+        except Exception:  # alone, only the request at fault gets the error
+            return None
         if output is None:
-            return results
+            return values
         context.stop_merging(output)
         return None
 
-    def _run(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
-        if not self._is_batched:
-            result = self._call_predict(partial(self._make_argument, records[0], _NAME), context)
-            return [self._results.write_record(result, context.wanted)]
+    def _find_dependent_output(self, records: Sequence[RecordArguments], context: RunContext) -> str | None:
+        def run(batch: Sequence[RecordArguments]) -> list[Tensors]:
+            values = self._call_vectorized(batch, context)
+            return [self._results.write_record(value, frozenset()) for value in values]
 
-        results: dict[int, Tensors] = {}
-        for positions in self._group_records(records):
-            batch = [records[position] for position in positions]
-            results.update(zip(positions, self._run_batch(batch, context), strict=True))
-        return [results[position] for position in range(len(records))]
+        return self._guard.find_dependent_output(run, records)
 
-    def _group_records(self, records: Sequence[Items]) -> list[Sequence[int]]:
-        """Return the positions of the records that get the same dtypes."""
-        groups = None
-        if self.layout.takes_frames and len(records) > 1:
-            groups = group_rows(self.layout.record.columns, _join_tensors(records))
-        return [range(len(records))] if groups is None else [rows.tolist() for rows in groups]
-
-    def _run_batch(self, records: Sequence[Items], context: RunContext) -> list[Tensors]:
-        if self.layout.takes_frames:
-            with closing(Items(self.layout.record, _join_tensors(records))) as items:
-                result = self._call_predict(partial(self._make_argument, items, _NAME), context)
-        else:
-            result = self._call_predict(lambda: [self._make_argument(each, _NAME) for each in records], context)
-        check_row_order(result, len(records))
-        # A result that does not fit may be due to another record of the batch, so each then runs alone.
-        wanted = context.wanted if len(records) == 1 else frozenset()
-        return [self._results.write_record(value, wanted) for value in split_result(result, len(records))]
-
-    def _call_predict(self, make_argument: Callable[[], Any], context: RunContext) -> Any:
-        """Return the function's result. If it fails after a member has computed, the own methods decide.
-
-        A member's output has no gradient, and may lack a method of the original's class.
-        """
-        replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)
-        if ON_ORIGINALS not in context.wanted:
-            calls = RecordCalls(context.members, replaced)
+    def _call_vectorized(self, records: Sequence[RecordArguments], context: RunContext) -> list[Any]:
+        """Return the value of each record, from one call for each group with the same dtypes and `params`."""
+        groups = self._group_records(records)
+        values: list[Any] = [None] * len(records)
+        while groups:
+            positions = groups.pop()
             try:
-                return self._call_routed(calls, make_argument())
-            except TransformError:
-                if replaced or not calls.has_used_members:
+                own_values = self._call_with_batch([records[position] for position in positions], context)
+            except PermutedRowsError as error:
+                if self.options.side_effects:
                     raise
-        return self._call_routed(RecordCalls(context.members.without_outputs(), replaced), make_argument())
+                groups += [np.take(positions, rows).tolist() for rows in error.groups]
+                continue
+            if groups:  # the next call may reuse the memory of this result
+                own_values = deepcopy(own_values)
+            for position, value in zip(positions, own_values, strict=True):
+                values[position] = value
+        return values
 
-    def _call_routed(self, calls: RecordCalls, argument: Any) -> Any:
+    def _group_records(self, records: Sequence[RecordArguments]) -> list[list[int]]:
+        by_params: dict[object, list[int]] = {}
+        for position, record in enumerate(records):
+            by_params.setdefault((type(record), repr(record.params)), []).append(position)
+        if not self.layout.takes_frames or len(records) == 1:
+            return list(by_params.values())
+
+        groups = []
+        for positions in by_params.values():
+            for rows in _group_by_dtypes(self.layout.record, [records[position] for position in positions]):
+                groups.append(np.take(positions, rows).tolist())
+        return groups
+
+    def _call_with_batch(self, records: Sequence[RecordArguments], context: RunContext) -> list[Any]:
+        if self.layout.takes_frames:
+            argument = self._make_argument(records)
+        else:
+            argument = [self._make_argument([record]) for record in records]
+        result = self._call_predict(argument, records[0].params, context)
+        check_row_order(result, len(records))
+        return self._results.split_batch(result, len(records))
+
+    def _call_predict(self, argument: Any, params: Params, context: RunContext) -> Any:
         if self._recognizer is not None:
             self._recognizer.watch_classes()
+        replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)
         try:
-            with self._router.activate(calls):
-                return self._call(_NAME, self._last_function, argument, is_reading_item=True)
+            with self._router.activate(RecordCalls(context.members, replaced)):
+                return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
         except ReplacedModelError as error:
             raise TransformError(str(error)) from None
 
@@ -195,5 +255,8 @@ class PredictFunction(SavedRecordFunctions):
         return filled | dict(rows)
 
 
-def _join_tensors(records: Sequence[Items]) -> Tensors:
-    return concatenate([dict(record.tensors) for record in records])
+def _group_by_dtypes(layout: Record, records: Sequence[RecordArguments]) -> Sequence[Any]:
+    """Return the positions of the records that get the same dtypes. All are JSON, or all are tensors."""
+    if isinstance(records[0], SentRecord):
+        return group_records(cast(Sequence[SentRecord], records))
+    return group_rows(layout.columns, join_tensors(cast(Sequence[Items], records))) or [range(len(records))]

@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from ensemble_runtime.functions.project.index import Entry
+from ensemble_runtime.functions.signatures import follow_annotations
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
 
@@ -29,7 +30,7 @@ class EntryError(Exception):
 
 @dataclass
 class _Project:
-    function: Callable[[Any], Any]
+    function: Callable[..., Any]
     guard: Guard
 
 
@@ -52,14 +53,20 @@ def import_entry(entry: Entry, root: str = "", guard: Guard = nullcontext) -> No
     vars(sys.modules["__main__"])["__getattr__"] = partial(_find_in_script, entry.module)
     with guard():
         function = _find_function(importlib.import_module(entry.module), entry)
-    _current = _Project(function, guard)
+    _current = _Project(follow_annotations(function), guard)
 
 
-def call_project(argument: Any) -> Any:
+def get_project_function() -> Callable[..., Any]:
+    """Return the function of this process's project."""
+    assert _current is not None
+    return _current.function
+
+
+def call_project(argument: Any, **keywords: Any) -> Any:
     """Call the function of this process's project."""
     assert _current is not None
     with _current.guard():
-        result = _current.function(argument)
+        result = _current.function(argument, **keywords)
         if inspect.isawaitable(result):
             return _get_event_loop(os.getpid()).run_until_complete(result)
         return result

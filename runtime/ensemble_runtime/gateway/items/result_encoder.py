@@ -1,16 +1,22 @@
-"""Encodes the results of saved functions. On the JSON routes, a client also gets those that no tensor holds."""
+"""Encodes the results of saved functions.
+
+The workers of record functions write the JSON themselves. Batched functions return tensors, and the JSON of the results
+that no tensor holds.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import orjson
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.transforms.spec import find_functions_options
+from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.dispatch.port import Lease, Outcome
 from ensemble_runtime.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.items.encoder import ItemEncoder
 from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestedOutput
@@ -22,6 +28,7 @@ from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_
 from ensemble_runtime.util.wire_elements import measure_elements
 
 _MAX_INLINE_BYTES = 2**12
+_MAX_INLINE_TEXT_BYTES = 2**14
 
 
 class ResultEncoder(ItemEncoder):
@@ -32,6 +39,19 @@ class ResultEncoder(ItemEncoder):
         functions = find_functions_options(config)
         self._names_only_output = functions is not None and functions.named_results and len(self._specs) == 1
         self._has_converted_outputs = bool(self._media_types) or any(self._is_bf16)
+        self._runs_records = runs_records(config)
+        self._latest_outputs: tuple[RequestedOutput, ...] | None = None
+        self._takes_whole_results = False
+        self._flattens_results = False
+
+    def choose_result_form(self, request: InferRequest, lease: ItemLease) -> None:
+        """Set the forms in which the workers may return the results of a request."""
+        if request.outputs is not self._latest_outputs or request.v1_key is None:  # most requests share the default
+            self._latest_outputs = request.outputs if request.v1_key is not None else ()
+            self._takes_whole_results = self.can_return_whole_results(request)
+            self._flattens_results = any(choice.is_flattened for choice in request.outputs)
+        lease.accepts_whole_results = self._takes_whole_results
+        lease.writes_json = self._runs_records and self._takes_whole_results and not self._flattens_results
 
     def can_return_whole_results(self, request: InferRequest) -> bool:
         """Return whether a request asks for the results as JSON, and for nothing that is derived from tensors."""
@@ -42,11 +62,22 @@ class ResultEncoder(ItemEncoder):
     def encode_plain(self, request: InferRequest, lease: Lease) -> Response | None:
         """See `ResponseEncoder.encode_plain`."""
         items = cast(ItemLease, lease)
+        if items.writes_json:
+            return self._join_texts(request, items)
         if request.rows == 1 and items.accepts_whole_results and not request.hint:
             result = self._dump_record(request, items)
             if result is not None:
                 return self._build_plain_response(request, b"[%b]" % result)
         return None if self._joins_results(request, lease) else super().encode_plain(request, lease)
+
+    def _join_texts(self, request: InferRequest, lease: ItemLease) -> Response | None:
+        """Return the response of the row format, unless it is large or needs further parameters."""
+        if len(lease.texts) > 1 or request.hint or request.v1_key != "predictions":
+            return None
+        texts = lease.texts[0]
+        if sum(map(len, texts)) > LARGE_BODY_BYTES:
+            return None
+        return self._build_plain_response(request, b"[%b]" % b",".join(texts))
 
     def _dump_record(self, request: InferRequest, lease: ItemLease) -> bytes | None:
         """Return the JSON of a request's only result, or None if it is large or needs a conversion."""
@@ -68,6 +99,9 @@ class ResultEncoder(ItemEncoder):
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """See `ResponseEncoder.needs_thread`."""
+        items = cast(ItemLease, lease)
+        if items.writes_json:
+            return sum(map(len, items.list_texts())) > _MAX_INLINE_TEXT_BYTES
         if self._joins_results(request, lease) and request.rows > 1:
             return True
         return not _has_whole_results(lease) and super().needs_thread(request, lease)
@@ -77,6 +111,11 @@ class ResultEncoder(ItemEncoder):
         return _has_whole_results(lease) or (self._names_only_output and self.can_return_whole_results(request))
 
     def _read_v1_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> dict[str, v1.Rows]:
+        items = cast(ItemLease, lease)
+        if items.writes_json:
+            texts = items.list_texts()
+            columns = _transpose_results(texts) if request.v1_key == "outputs" else None
+            return columns or {"": [v1.Serialized([text]) for text in texts]}
         if not self._joins_results(request, lease):
             return super()._read_v1_outputs(request, outcome, lease)
         results: list[Any] = list(self._list_results(request, cast(ItemLease, lease)))
@@ -107,6 +146,21 @@ class ResultEncoder(ItemEncoder):
 
     def _check_v1_finite(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
         """Do nothing. The function has returned that NaN, which is null in JSON."""
+
+
+def _transpose_results(texts: Sequence[bytes]) -> dict[str, v1.Rows] | None:
+    """Return the results by key, or None unless all are objects with the same several keys."""
+    if not all(text.startswith(b"{") for text in texts):
+        return None
+    # As fragments, the numbers keep their digits.
+    results = [json.loads(text, parse_float=orjson.Fragment, parse_int=orjson.Fragment) for text in texts]
+    names = results[0].keys()
+    if len(names) < 2 or any(result.keys() != names for result in results):
+        return None
+    columns: dict[str, v1.Rows] = {}
+    for name in names:
+        columns[name] = [v1.Serialized([orjson.dumps(result[name])]) for result in results]
+    return columns
 
 
 def _has_whole_results(lease: Lease) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING, Any, cast
 
-from ensemble_runtime.config.transforms.spec import find_functions_options
+from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.gateway.items.encoder import ItemEncoder
@@ -20,6 +20,7 @@ from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 
 if TYPE_CHECKING:
+    from ensemble_runtime.dispatch.transforms.leases import ItemLease
     from ensemble_runtime.dispatch.transforms.pipeline import ItemPipeline
 
 _TEXT_OBJECT_BYTES = 48
@@ -42,8 +43,7 @@ class ItemService(InferenceService):
         """See `InferenceService.use_pipeline`."""
         super().use_pipeline(pipeline, revision)
         functions = find_functions_options(self.config)
-        sends_records = functions is not None and functions.sent_records
-        parser_class = RecordParser if sends_records else ItemParser
+        parser_class = RecordParser if runs_records(self.config) else ItemParser
         parser = parser_class(self.config, pipeline.max_rows)
         self.parser = parser
         self.parse_file = parser.parse_file if parser.accepts_files else None
@@ -59,6 +59,19 @@ class ItemService(InferenceService):
         """
         if not self._was_ready[0]:
             self._check_ready()
+        pipeline = cast("ItemPipeline", self.pipeline)
+        try:
+            lease = self._lease_inputs(request, pipeline) if request.body is None else pipeline.lease_body(request.body)
+        except OverloadedError as error:
+            self._overload = error.with_traceback(None)  # its frames hold the request
+            return None
+        except RequestTooLargeError as error:
+            raise RequestError(413, str(error)) from None
+        if isinstance(self.encoder, ResultEncoder):
+            self.encoder.choose_result_form(request, lease)
+        return cast(Lease, lease)
+
+    def _lease_inputs(self, request: InferRequest, pipeline: ItemPipeline) -> ItemLease:
         shapes: list[tuple[int, ...] | None] = list(request.shapes)
         sizes = [request.rows * prod(shape) * self._itemsizes[index] for index, shape in enumerate(request.shapes)]
         if isinstance(request, FileRequest):
@@ -66,29 +79,16 @@ class ItemService(InferenceService):
                 shapes[index] = None
                 sizes[index] = size
         for index in self._unpadded_inputs:
-            if index < len(sizes):
-                sizes[index] = _measure_texts(request, index)
-        pipeline = cast("ItemPipeline", self.pipeline)
-        try:
-            lease = pipeline.lease(request.rows, shapes, sizes, request.records)
-            if isinstance(self.encoder, ResultEncoder):
-                lease.accepts_whole_results = self.encoder.can_return_whole_results(request)
-            if request.item_shapes is not None:
-                lease.set_item_shapes(request.item_shapes)
-            return cast(Lease, lease)
-        except OverloadedError as error:
-            self._overload = error.with_traceback(None)  # its frames hold the request
-            return None
-        except RequestTooLargeError as error:
-            raise RequestError(413, str(error)) from None
+            sizes[index] = _measure_texts(request, index)
+        lease = pipeline.lease(request.rows, shapes, sizes)
+        if request.item_shapes is not None:
+            lease.set_item_shapes(request.item_shapes)
+        return lease
 
     def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
         """See `InferenceService.stage_inputs`."""
-        specs = self.inputs[: len(request.shapes)]
         if isinstance(request, FileRequest):
-            return StagedFiles(specs, request, lease, self.regions)
-        if request.records:
-            return StagedInputs(specs, request, lease, self.regions, ValueCheck(specs))
+            return StagedFiles(self.inputs, request, lease, self.regions)
         return super().stage_inputs(request, lease)
 
     def sample_request(self, lease: Lease) -> None:

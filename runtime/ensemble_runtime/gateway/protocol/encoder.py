@@ -378,6 +378,9 @@ def outcome_error(outcome: Outcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
     if outcome.verdict is Verdict.INTERRUPTED:
         return unavailable(outcome.message or "the combiner is restarting; retry the request")
+    if outcome.status is not None:  # the message is the function's own
+        reason = FailureReason.INVALID if outcome.status < 500 else FailureReason.INTERNAL
+        return RequestError(outcome.status, outcome.message, reason)
     item = "" if outcome.item is None else f"item {outcome.item}: "
     if outcome.verdict in _ITEM_STATUSES:
         return RequestError(_ITEM_STATUSES[outcome.verdict], item + outcome.message)

@@ -10,10 +10,8 @@ JSON has no NaN, so null stands for a missing value and becomes NaN in float ten
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import cache
 from itertools import chain, pairwise
 from secrets import token_hex
@@ -26,6 +24,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.gateway.protocol.json_pieces import MAX_SPLIT_BYTES, ArraySplitter, Piece
+from ensemble_runtime.tables.json_values import load_json_exactly, load_json_text
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 CHUNK_BYTES = 65_536
@@ -50,9 +49,6 @@ _PLACEHOLDER = f"numbers {token_hex(16)} "
 """Stands in for an extracted array. It is random, so clients cannot forge it."""
 _TRAILING_BYTES = b" \t\r\n,"
 _BRACKETS_TO_SPACES = bytes.maketrans(b"[]", b"  ")
-_DIGITS_AND_DELIMITERS = bytes.maketrans(b"123456789 \t\r\n,[-", b"000000000:::::::")
-_LONG_INTEGER = b":" + 19 * b"0"
-"""The start of a number with 19 digits, after that translation. A regular expression is far slower."""
 _BRACKET_RUN = re.compile(rb"[\[\]]+")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b"[],"))
 
@@ -81,7 +77,7 @@ class DeferredArray:
         """
         if len(self._text) > MAX_METADATA_BYTES:
             raise ValueError(f"expected at most {MAX_METADATA_BYTES} bytes for a nested array; send fewer values")
-        return _loads_exactly(self._text)
+        return load_json_exactly(bytes(self._text))
 
     def inspect(self) -> tuple[list[int], object]:
         """Return the shape that the first inner arrays imply, and False if the elements are booleans, otherwise 0."""
@@ -129,7 +125,7 @@ def _load_chunk(chunk: bytes, *, is_whole_array: bool) -> list[Any]:
     expected = "expected an array of elements, flat or nested"
     try:
         # Python's `json` writes NaN. The chunk has no strings that the replacement could alter.
-        values: list[Any] = _loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
+        values: list[Any] = load_json_text(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
     except orjson.JSONDecodeError:
         raise ValueError(expected) from None
     # Alone, a blank chunk parses as an empty array. Beside a comma, it is an empty inner array or a syntax error.
@@ -226,7 +222,6 @@ def load_json(
     max_arrays: int | None = MAX_ARRAYS,
     *,
     has_files: bool = False,
-    keeps_integers: bool = False,
 ) -> Any:
     """Parse JSON. In large documents, numeric arrays become `DeferredArray` objects.
 
@@ -234,15 +229,13 @@ def load_json(
         raw: The document.
         max_arrays: The limit on the arrays under the key `data`. None defers the arrays under any key instead.
         has_files: Whether strings may be files in base64, to which `MAX_METADATA_BYTES` does not apply.
-        keeps_integers: Whether integers beyond 64 bits stay exact. Otherwise they become floats.
 
     Raises:
         orjson.JSONDecodeError: The JSON is invalid.
         ValueError: The JSON exceeds a limit, or one of its pieces is invalid.
     """
-    loads = _loads_exactly if keeps_integers else _loads
     if len(raw) <= CHUNK_BYTES or (len(raw) <= MAX_METADATA_BYTES and _has_only_objects(bytes(raw))):
-        return loads(raw)
+        return load_json_text(raw)
     view = memoryview(raw)
     try:
         # Splitting is the second choice, because the numeric arrays within a record are then not deferred.
@@ -251,19 +244,19 @@ def load_json(
         splitter = ArraySplitter(view, CHUNK_BYTES, MAX_SPLIT_BYTES if has_files else MAX_METADATA_BYTES)
         parts, arrays = _extract_arrays(view, max_arrays, splitter)
     if not arrays:
-        return loads(raw)
-    document = loads(b"".join(parts))
-    values = [array if isinstance(array, DeferredArray) else _load_pieces(view, array, loads) for array in arrays]
+        return load_json_text(raw)
+    document = load_json_text(b"".join(parts))
+    values = [array if isinstance(array, DeferredArray) else _load_pieces(view, array) for array in arrays]
     return _restore_arrays(document, values)
 
 
-def _load_pieces(view: memoryview, pieces: list[Piece], loads: Callable[[bytes], Any]) -> list[Any]:
+def _load_pieces(view: memoryview, pieces: list[Piece]) -> list[Any]:
     """Parse an array. Other threads can run between its pieces."""
     elements: list[Any] = []
     for piece in pieces:
         closing = view[piece.end : piece.end + 1] if piece.is_last else b"]"
         try:
-            parsed = loads(b"".join((b"[", view[piece.start : piece.end], closing)))
+            parsed = load_json_text(b"".join((b"[", view[piece.start : piece.end], closing)))
         except orjson.JSONDecodeError as error:
             position = piece.start - 1 + len(error.doc[: error.pos].encode())
             raise ValueError(f"not valid JSON after byte {position}: {error.msg}") from None
@@ -277,30 +270,6 @@ def _has_only_objects(text: bytes) -> bool:
     """Return whether a document's only array starts with an object, as with records, so that none is numeric."""
     start = text.find(b"[") + 1
     return text.find(b"[", start) < 0 and text[start : start + _OVERLAP_BYTES].lstrip().startswith(b"{")
-
-
-def _loads(text: bytes | bytearray | memoryview) -> Any:
-    """Parse small JSON, accepting the literals NaN and Infinity that Python's `json` and many clients write.
-
-    Unless an input allows them, infinite values are rejected later, when their row and column are known.
-    """
-    try:
-        return orjson.loads(text)
-    except orjson.JSONDecodeError as error:
-        if b"NaN" in (copy := bytes(text)) or b"Infinity" in copy or "infinity" in error.msg:
-            with suppress(ValueError, RecursionError):
-                return json.loads(copy)
-        raise
-
-
-def _loads_exactly(text: bytes | bytearray | memoryview) -> Any:
-    """Like `_loads`, but use Python's slower parser if some integer may exceed 64 bits."""
-    document = _loads(text)
-    copy = bytes(text)
-    if _LONG_INTEGER in copy.translate(_DIGITS_AND_DELIMITERS):
-        with suppress(RecursionError):
-            return json.loads(copy)
-    return document
 
 
 def _extract_arrays(

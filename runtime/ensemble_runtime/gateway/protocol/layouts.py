@@ -14,14 +14,11 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.json_pieces import MAX_SPLIT_VALUES
 from ensemble_runtime.gateway.protocol.json_tensors import DeferredArray, list_elements
 from ensemble_runtime.gateway.protocol.v1 import BASE64_KEY
+from ensemble_runtime.tables.sent_requests import EXPECTED_BODY
 
 Record = dict[str, Any]
 
 _FRAME_KEYS = ("dataframe_records", "dataframe_split")
-_EXPECTED_BODY = (
-    'instances: expected {"instances": [ROW, ...]}, or else exactly one of `inputs`, `dataframe_records` and '
-    "`dataframe_split`"
-)
 
 
 class BodyFormat(Enum):
@@ -55,7 +52,7 @@ class LayoutReader:
             return "instances", document["instances"]
         keys = ["inputs"] if "inputs" in document else [key for key in _FRAME_KEYS if key in document]
         if len(keys) != 1 or "instances" in document:
-            raise bad_request(_EXPECTED_BODY)
+            raise bad_request(EXPECTED_BODY)
         (key,) = keys
         if key == "dataframe_split":
             return key, self._read_split_frame(document[key])

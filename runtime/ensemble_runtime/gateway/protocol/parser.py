@@ -202,8 +202,10 @@ class InferRequest:
     """Set if the response has explanations in place of the outputs."""
     item_shapes: Mapping[str, Sequence[tuple[int, ...]]] | None = None
     """For each input whose items have been padded to one shape, their own shapes."""
-    records: Sequence[bytes] = ()
-    """Each record as it was sent; see `tables.sent_records`. The request then has only its first inputs, if any."""
+    body: bytes | None = None
+    """The unopened JSON for saved record functions, in place of inputs. `rows` is known only with the outcome."""
+    has_columnar_format: bool = False
+    """With `body`: whether its route has the columnar format, to which the response follows the request."""
 
 
 def _get_record_settings(config: RuntimeConfig) -> tuple[tuple[str, ...], str | None]:
@@ -219,8 +221,6 @@ class RequestParser:
     """Datatypes whose wire format differs from their arena format."""
     accepts_files = False
     """Whether any input can be given as files."""
-    keeps_integers = False
-    """See `load_json`."""
 
     def __init__(self, config: RuntimeConfig, max_rows: int, signature: ItemSignature | None = None) -> None:
         """`signature` replaces the tensors of a row, if clients send and receive other ones."""
@@ -296,7 +296,7 @@ class RequestParser:
             parameters = target | _get_parameters(document, "parameters") | {EXPLAIN_PARAMETER: True}
             request = self._complete_v1(request, parameters, "explanations")
         else:
-            request = self._complete_mlflow(request, document.get("params") or document.get("parameters"))
+            request = self._complete_mlflow(request, _read_params(document) or document.get("parameters"))
         if "id" in document:
             request.id = spell_id(document["id"])
         return request
@@ -356,7 +356,7 @@ class RequestParser:
         )
 
     def _read_document(self, raw: bytes | bytearray | memoryview, max_arrays: int | None) -> dict[str, Any]:
-        document = read_json(raw, max_arrays, has_files=self.accepts_files, keeps_integers=self.keeps_integers)
+        document = read_json(raw, max_arrays, has_files=self.accepts_files)
         return _require_object(document, "the request")
 
     def parse_image(self, body: memoryview, query: Mapping[str, str], *, is_v1: bool = False) -> InferRequest:
@@ -695,6 +695,15 @@ class RequestParser:
         )
 
 
+def _read_params(document: dict[str, Any]) -> object:
+    """Return MLflow's `params`. They are meant to change the result, so an unknown one must not be ignored."""
+    params = document.get("params")
+    if isinstance(params, dict) and not params.keys() <= REQUEST_PARAMETERS:
+        name = next(name for name in params if name not in REQUEST_PARAMETERS)
+        raise bad_request(f"params: got {_format_value(name)}, which this ensemble does not take; remove it")
+    return params
+
+
 def _build_request(decoded: DecodedFields) -> InferRequest:
     request = InferRequest(decoded.rows, decoded.shapes)
     request.hint = decoded.hint
@@ -724,7 +733,6 @@ def read_json(
     max_arrays: int | None = MAX_ARRAYS,
     *,
     has_files: bool = False,
-    keeps_integers: bool = False,
 ) -> object:
     """Parse a request body as JSON; see `load_json`.
 
@@ -732,7 +740,7 @@ def read_json(
         RequestError: 400 if it is invalid.
     """
     try:
-        return load_json(raw, max_arrays, has_files=has_files, keeps_integers=keeps_integers)
+        return load_json(raw, max_arrays, has_files=has_files)
     except orjson.JSONDecodeError as error:
         if is_gzip(raw):
             raise undeclared_gzip() from None

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -32,7 +32,7 @@ from ensemble_runtime.config.prediction_log import (
     format_output_column,
 )
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs, runs_records
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.dispatch.transforms.leases import ItemLease
@@ -50,7 +50,9 @@ from ensemble_runtime.gateway.telemetry.prediction_log import (
     view_outputs,
 )
 from ensemble_runtime.shm.versions import LiveVersion
-from ensemble_runtime.tables.column_values import RowIds
+from ensemble_runtime.tables.column_values import RowIds, spell_id
+from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.sent_records import unpack_record
 
 _MAX_VALUE_BYTES = 256 << 10
 """The log has only the digest of a larger file or variable-size tensor."""
@@ -140,8 +142,9 @@ class ItemLogger(PredictionLogger):
         results = () if self._keeps_outputs else signature.outputs
         self._results = [_ValueColumns(format_output_column(spec.name), spec) for spec in results]
         self._input_specs = inputs
+        self._id_column = settings.id_column
         functions = find_functions_options(config)
-        if functions is not None and functions.sent_records and inputs:
+        if runs_records(config) and inputs:
             self._inputs.append(_ValueColumns(record_columns.RECORD_COLUMN, record_columns.RECORD_SPEC))
         if functions is not None and functions.outputs is not None:
             self._results.append(_ValueColumns(record_columns.RESULT_COLUMN, record_columns.RESULT_SPEC))
@@ -164,6 +167,7 @@ class ItemLogger(PredictionLogger):
         """See `PredictionLogger.watch`. If a transform merges the outputs, the request runs as any other."""
         version = self._get_version()
         items = cast(ItemLease, lease)
+        items.keeps_records = True
         row_outputs = _RowOutputs(self._config, self._capacity)
         if self._keeps_outputs:
             items.on_predicted = row_outputs.watch
@@ -216,13 +220,16 @@ class ItemLogger(PredictionLogger):
         """Return a sample for each task and their size, or no samples if they exceed the buffer. Runs in a thread."""
         samples = []
         size = 0
-        for index, inputs in enumerate(lease.list_task_inputs()):
+        records = [unpack_record(packed)[0] for packed in lease.records]
+        all_row_ids = request.row_ids or self._read_row_ids(records)
+        sent_inputs = (record_columns.view_inputs(record, self._input_specs) for record in records)
+        for index, inputs in enumerate(sent_inputs if records else lease.list_task_inputs()):
             first_item = index * lease.task_items
             rows = min(lease.task_items, lease.rows - first_item)
             views = self._fill_columns(self._results, record_columns.view_results(lease.results[first_item].outputs))
-            views += self._fill_columns(self._inputs, record_columns.view_inputs(inputs, self._input_specs))
+            views += self._fill_columns(self._inputs, inputs)
             copied = row_cells.get(first_item, [])
-            row_ids = request.row_ids[first_item : first_item + rows]
+            row_ids = all_row_ids[first_item : first_item + rows]
             sample = replace(request, rows=rows, tensors=copied + views, first_row=first_item, row_ids=row_ids)
             size += sample.size
             if size > self._capacity:
@@ -230,6 +237,13 @@ class ItemLogger(PredictionLogger):
             sample.tensors = copied + copy_cells(views)  # a view would keep the whole request alive
             samples.append(sample)
         return samples, size
+
+    def _read_row_ids(self, records: Sequence[Mapping[str, Any]]) -> RowIds:
+        if self._id_column is None:
+            return ()
+        for name in find_columns([self._id_column], set[str]().union(*records)).values():
+            return tuple(spell_id(record.get(name)) for record in records)
+        return ()
 
     def _fill_columns(self, values: list[_ValueColumns], tensors: Mapping[str, NDArray[Any]]) -> Cells:
         cells: Cells = []

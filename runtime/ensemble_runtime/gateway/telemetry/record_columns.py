@@ -3,38 +3,41 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.tables.sent_records import SENT_RECORD, unpack_record, view_record
+from ensemble_runtime.tables.sent_records import decode_file, view_record
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.checks import has_shape
 from ensemble_runtime.transforms.records import WHOLE_RESULT, join_whole_result
 
 RECORD_COLUMN = "json_record"
 RESULT_COLUMN = "json_result"
-RECORD_SPEC = ItemSpec.model_construct(name=SENT_RECORD, datatype=Datatype.BYTES, shape=())
+RECORD_SPEC = ItemSpec.model_construct(name="#record", datatype=Datatype.BYTES, shape=())
 RESULT_SPEC = ItemSpec.model_construct(name=WHOLE_RESULT, datatype=Datatype.BYTES, shape=())
 
 
-def view_inputs(item: Tensors, specs: Sequence[ItemSpec]) -> Tensors:
-    """Return an item with its sent record as JSON, and as the inputs that can hold its values."""
-    if SENT_RECORD not in item:
-        return item
-    record = unpack_record(item[SENT_RECORD])
-    inputs = {**item, SENT_RECORD: np.array(json.dumps(record).encode(), object)}
+def view_inputs(record: Mapping[str, Any], specs: Sequence[ItemSpec]) -> Tensors:
+    """Return a sent record as JSON, and as the inputs that can hold its values."""
+    files = {spec.name for spec in specs if spec.is_file}
+    values = {key: value for key, value in record.items() if key not in files}
+    inputs = {RECORD_SPEC.name: np.array(json.dumps(values).encode(), object)}
     for spec in specs:
         if spec.columns:
             inputs[spec.name] = view_record(spec, record)
+        elif spec.is_file:
+            with suppress(KeyError, ValueError):
+                inputs[spec.name] = np.frombuffer(decode_file(spec.name, record[spec.name]), np.uint8)
         elif spec.name in record and not spec.text:
             with suppress(TypeError, ValueError, OverflowError):
-                values = np.array(record[spec.name], spec.numpy)
-                if has_shape(values.shape, spec):
-                    inputs[spec.name] = values
+                array = np.array(record[spec.name], spec.numpy)
+                if has_shape(array.shape, spec):
+                    inputs[spec.name] = array
     return inputs
 
 

@@ -8,8 +8,18 @@ from functools import partial
 import numpy as np
 
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.shm.transform_channel import Command, Drop, Fill, Filled, Merge, Merged, Offer, Shapes, Start
-from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.shm.transform_channel import (
+    CallEnded,
+    CallFailed,
+    Command,
+    Fill,
+    Filled,
+    Merge,
+    Merged,
+    Offer,
+    Shapes,
+)
+from ensemble_runtime.transforms.base import Tensors, TransformError
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import CallSample, MemberCall, Place
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
@@ -21,7 +31,11 @@ _SAMPLE_INTERVAL = 200
 
 
 class TaskDropped(BaseException):
-    """A call has no outputs, because its request has ended. It is not an `Exception`, which the code may catch."""
+    """A call of `predict` has no outputs, and its request has ended. The code may catch an `Exception`."""
+
+
+class CallFailedError(TransformError):
+    """Any other call has no outputs. Unless records have shared it, the gateway has ended its request."""
 
 
 class CellMembers(GuardedMembers):
@@ -35,6 +49,8 @@ class CellMembers(GuardedMembers):
         specs: Sequence[ItemSpec],
         sampled: frozenset[str],
         padder: Padder,
+        *,
+        has_own_methods: bool,
     ) -> None:
         """`specs` are the inputs of a row. Some calls of the `sampled` members also run on their own methods."""
         super().__init__(guards, session)
@@ -42,14 +58,18 @@ class CellMembers(GuardedMembers):
         self._specs = specs
         self._padder = padder
         self._calls_until_sample = dict.fromkeys(sampled, 0)
+        self._has_own_methods = has_own_methods
+        self.owners: Sequence[tuple[int, int]] = ()
+        """By the position of each running record; see `Offer.owners`."""
+        self.max_rows = 1
+        """The most rows in one offer."""
         self.reads_members = False
         """Whether the code needs each member's own outputs."""
         self.hands_over = False
         """Whether the gateway reads the outputs itself, so that a call ends once its rows are written."""
 
-    def begin(self, start: Start) -> None:
+    def begin(self) -> None:
         """See `GuardedMembers.begin`."""
-        super().begin(start)
         self._is_dropped = False
         self._has_sampled = False
 
@@ -76,11 +96,11 @@ class CellMembers(GuardedMembers):
         """See `Members.predict`.
 
         Raises:
-            TaskDropped: The request has ended.
+            TaskDropped, CallFailedError: The call has no outputs.
         """
         rows = self.pad_rows(call.rows)
         outputs = self._predict_exactly(call._replace(rows=rows))
-        return outputs if rows is call.rows else self.trim_outputs(call, outputs)
+        return outputs if rows is call.rows or not outputs else self.trim_outputs(call, outputs)
 
     def pad_rows(self, rows: Tensors) -> Tensors:
         """See `Members.pad_rows`. Outputs that the gateway reads itself could be neither trimmed nor checked."""
@@ -97,22 +117,21 @@ class CellMembers(GuardedMembers):
             return self._exchange(call)
 
     def _exchange(self, call: MemberCall) -> Tensors:
-        task = self._start.task
+        task, _ = self.owners[call.owners[0] if call.owners else self.position]
         count = count_rows(call.rows)
         shapes = self._list_shapes(call.rows)
         written = 0
         received = 0
         pieces = []
-        self._session.send(self._make_offer(call, shapes, written))
+        self._session.send(self._make_offer(task, call, shapes, written))
         for command in self._commands:
-            if command.task != task:  # an earlier task was dropped after it had ended
-                continue
-            if isinstance(command, Drop):
-                break
+            if isinstance(command, CallFailed):
+                self._session.send(CallEnded(task))
+                return self._handle_failure(command)
             if isinstance(command, Fill):
                 self._write_rows(call.rows, written, command, shapes)
                 written += command.rows
-                offers = [self._make_offer(call, shapes, written)] if written < count else []
+                offers = [self._make_offer(task, call, shapes, written)] if written < count else []
                 self._session.send(Filled(task), *offers)
                 if self.hands_over:
                     return {}
@@ -122,6 +141,14 @@ class CellMembers(GuardedMembers):
                 self._session.send(Merged(task, received / count))
                 if received == count:
                     return _join_outputs(pieces)
+        raise TaskDropped  # the gateway has gone
+
+    def _handle_failure(self, failure: CallFailed) -> Tensors:
+        """Return no outputs, so that the model's own method computes the call."""
+        if not self._has_own_methods:
+            raise CallFailedError("the members have failed")
+        if failure.can_continue:
+            return {}
         self._is_dropped = True
         raise TaskDropped
 
@@ -132,18 +159,19 @@ class CellMembers(GuardedMembers):
             shapes.append(tuple(map(abs, spec.shape)) if values is None else values.shape[1:])
         return tuple(shapes)
 
-    def _make_offer(self, call: MemberCall, shapes: Shapes, first: int) -> Offer:
+    def _make_offer(self, task: int, call: MemberCall, shapes: Shapes, first: int) -> Offer:
         count = count_rows(call.rows)
-        rows = min(count - first, self._start.max_rows)
-        owners = call.owners[first : first + rows] or [self.position] * rows
+        rows = min(count - first, self.max_rows)
+        positions = call.owners[first : first + rows] or [self.position] * rows
         return Offer(
-            self._start.task,
+            task,
             rows,
             shapes,
             expected_rows=count // max(1, len(set(call.owners))),
             needs_members=self.reads_members,
             only=call.members,
-            owners=owners,
+            owners=[self.owners[position] for position in positions],
+            hands_over=self.hands_over,
         )
 
     def _write_rows(self, rows: Tensors, first: int, fill: Fill, shapes: Shapes) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Sequence
 
 from ensemble_runtime.compare.tolerances import INT8
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
 from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import TuningCache
-from ensemble_runtime.shm.transform_channel import Start
 from ensemble_runtime.shm.transform_table import CONVERSION, TransformTable
 from ensemble_runtime.transforms.records import CallSample, Members
 from ensemble_runtime.workers.transform.session import WorkerSession
@@ -57,18 +57,12 @@ class MemberGuards:
 class GuardedMembers(Members):
     """The base class of a serving worker's members, wherever they compute."""
 
-    computes_calls = True
-
     def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
         self._guards = guards
         self._session = session
-        self.position = 0
-        """That of the running record in its group."""
 
-    def begin(self, start: Start) -> None:
-        """Serve the calls of a new task."""
-        self._start = start
-        self.position = 0
+    def begin(self) -> None:
+        """Serve the calls of further records."""
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""
@@ -82,6 +76,6 @@ class GuardedMembers(Members):
         """See `Members.count_original_call`."""
         self._session.count_original_call()
 
-    def take_unknown_categories(self, position: int) -> list[tuple[str, str]]:
-        """Return each member and column for which a record has had an unknown category, unless the cells report it."""
-        return []
+    def take_unknown_categories(self, first: int, count: int) -> Sequence[tuple[int, str, str]]:
+        """Return `Answered.unknown_categories` for the records at some positions, unless the cells report them."""
+        return ()

@@ -23,6 +23,7 @@ from ensemble_runtime.shm.transform_channel import (
     Merged,
     Offer,
     Reply,
+    Run,
     Start,
 )
 from ensemble_runtime.transforms.base import TransformError, take_row
@@ -68,6 +69,7 @@ class ItemRunner:
         """Queue commands for their tasks."""
         with self._lock:
             for command in commands:
+                assert not isinstance(command, Run)
                 if isinstance(command, Estimate | Start):
                     self._tasks[command.task] = WorkerTask(command.task)
                 task = self._tasks.get(command.task)

@@ -16,7 +16,6 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.functions.member import concatenate
-from ensemble_runtime.shm.transform_channel import Start
 from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
 from ensemble_runtime.transforms.base import Array, Tensors, TransformError
 from ensemble_runtime.transforms.chain import count_rows
@@ -57,9 +56,8 @@ class LocalMembers(GuardedMembers):
         self._selections: dict[tuple[str, int], PlaceSelection] = defaultdict(PlaceSelection)
         self._unknown_categories: dict[int, list[tuple[str, str]]] = {}
 
-    def begin(self, start: Start) -> None:
+    def begin(self) -> None:
         """See `GuardedMembers.begin`."""
-        super().begin(start)
         self._unknown_categories.clear()
 
     def choose_place(self, member: str, size: int) -> Place:
@@ -78,9 +76,14 @@ class LocalMembers(GuardedMembers):
             self._session.publish_call_times(self._members[sample.member].index, *selection.get_seconds())
         return super().record_sample(sample)
 
-    def take_unknown_categories(self, position: int) -> list[tuple[str, str]]:
+    def take_unknown_categories(self, first: int, count: int) -> Sequence[tuple[int, str, str]]:
         """See `GuardedMembers.take_unknown_categories`."""
-        return self._unknown_categories.pop(position, [])
+        if not self._unknown_categories:
+            return ()
+        categories = []
+        for row in range(count):
+            categories += [(row, *pair) for pair in self._unknown_categories.pop(first + row, ())]
+        return categories
 
     def predict(self, call: MemberCall) -> Tensors:
         """See `Members.predict`."""

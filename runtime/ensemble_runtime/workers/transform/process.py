@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator
 from ensemble_runtime.config.transforms.spec import keeps_outputs, runs_records
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
-from ensemble_runtime.transforms.records import RecordTransform
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.verification.transforms import check_transforms
 from ensemble_runtime.workers.transform.batches import BatchRunner
@@ -160,9 +160,7 @@ def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Ca
     table = arena.transforms
     if runs_records(config):
         (transform,) = chain.transforms
-        assert isinstance(transform, RecordTransform)
-        # A worker that waited for the cells with each record of a group would leave their batches empty.
-        table.takes_groups[program.version.worker_set] = bool(config.in_place) or transform.shares_calls
+        assert isinstance(transform, SavedRecordFunctions)
         return RecordRunner(transform, program.models, config, table, session).serve
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)

@@ -1,45 +1,66 @@
-"""Executes a gateway's commands for saved record functions, one record at a time, in the main thread.
+"""Serves the requests to saved record functions: it opens their bodies, runs their records, and writes their JSON.
 
-A task is one record, or a group of small ones. The gateway sends the next only after its end. Nothing interrupts the
-user's code: if it exceeds its time, the supervisor replaces the process.
+The user's code runs in the main thread, and nothing interrupts it. If it exceeds its time, the supervisor replaces the
+process. No record may then run again, so the worker publishes each task before it starts, and sends each result before
+the next task starts. Only tasks that share a call of the members run together, and their code has no side effects.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain as flatten
-
-import numpy as np
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import keeps_outputs
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.functions.layout import TokenPadding
-from ensemble_runtime.functions.transform import SavedRecordFunctions
-from ensemble_runtime.shm.transform_channel import Answered, Dropped, Failed, Finished, Reply, Start
+from ensemble_runtime.functions.records import RecordArguments
+from ensemble_runtime.functions.transform import RecordFailure, RequestOutcome, SavedRecordFunctions
+from ensemble_runtime.shm.transform_channel import (
+    Answered,
+    Dropped,
+    Failed,
+    Opened,
+    RecordSettings,
+    RecordTask,
+    Reply,
+    Run,
+)
 from ensemble_runtime.shm.transform_table import TransformTable
-from ensemble_runtime.transforms.base import Tensors
-from ensemble_runtime.transforms.records import UNKNOWN_CATEGORIES, Outcome, RecordTransform, RunContext
-from ensemble_runtime.workers.transform.cell_members import CellMembers, TaskDropped
+from ensemble_runtime.tables.sent_records import pack_record, unpack_record
+from ensemble_runtime.tables.sent_requests import RequestReader
+from ensemble_runtime.transforms.base import InvalidItemError
+from ensemble_runtime.transforms.records import RunContext
+from ensemble_runtime.workers.transform.cell_members import CallFailedError, CellMembers, TaskDropped
 from ensemble_runtime.workers.transform.gpu import check_context
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
 from ensemble_runtime.workers.transform.local_members import LocalMembers
+from ensemble_runtime.workers.transform.pace import Pace
 from ensemble_runtime.workers.transform.padder import Padder
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _REPORT_SECONDS = 0.05
-"""The results of a group wait this long for further ones, because each reply wakes the gateway."""
+"""The results of tasks that run together wait this long for further ones, because each reply wakes the gateway."""
+_NO_PARAMS = "params: no function of this ensemble has the argument `params`; remove them, or add it and save again"
+
+
+@dataclass(slots=True)
+class _OpenTask:
+    number: int
+    first_item: int
+    records: Sequence[RecordArguments]
 
 
 class RecordRunner:
-    """Runs a chain whose only transform is a `RecordTransform`."""
+    """Runs a chain whose only transform is a saved one."""
 
     def __init__(
         self,
-        transform: RecordTransform,
+        transform: SavedRecordFunctions,
         models: Mapping[str, Model],
         config: RuntimeConfig,
         table: TransformTable,
@@ -48,20 +69,36 @@ class RecordRunner:
         """`models` are the members that were loaded for an ensemble that runs in place."""
         self._transform = transform
         self._session = session
+        self._table = table
+        self._worker = session.worker
         self._keeps_outputs = keeps_outputs(config)
         self._has_gpu = config.has_gpu_workers
         self._commands = flatten.from_iterable(session.receive())
-        guards = MemberGuards(config, table, session.worker)
-        self._members: GuardedMembers
+        self._requests = RequestReader(list(map(str, transform.layout.record.names)))
+        self._contexts: dict[RecordSettings, RunContext] = {}
+        self._pace = Pace(
+            shares_calls=transform.shares_calls, is_vectorized=transform.is_vectorized, can_queue=bool(config.in_place)
+        )
+        self._members = self._create_members(config, models)
+        table.shares_calls[self._worker] = transform.shares_calls
+        table.started_task[self._worker] = 0
+        self._publish_pace()
+
+    def _create_members(self, config: RuntimeConfig, models: Mapping[str, Model]) -> GuardedMembers:
+        table = self._table
+        transform = self._transform
+        guards = MemberGuards(config, table, self._worker)
         if config.in_place:
-            self._members = LocalMembers(guards, session, config, models)
-        else:
-            is_first_worker = session.worker % table.count == 0
-            sampled = _list_sampled_members(config, transform) if is_first_worker else frozenset()
-            worker_set = table.find_set(session.worker)
-            padder = Padder(_list_paddings(transform), config, table.has_stopped_padding[worker_set : worker_set + 1])
-            specs = transform.context.parts.inputs
-            self._members = CellMembers(guards, session, self._commands, specs, sampled, padder)
+            return LocalMembers(guards, self._session, config, models)
+        is_first_worker = self._worker % table.count == 0
+        sampled = _list_sampled_members(config, transform) if is_first_worker else frozenset()
+        worker_set = table.find_set(self._worker)
+        padder = Padder(_list_paddings(transform), config, table.has_stopped_padding[worker_set : worker_set + 1])
+        specs = transform.context.parts.inputs
+        has_own_methods = transform.options.predict
+        return CellMembers(
+            guards, self._session, self._commands, specs, sampled, padder, has_own_methods=has_own_methods
+        )
 
     def serve(self) -> None:
         """Run each task, until the gateway has gone.
@@ -70,67 +107,133 @@ class RecordRunner:
             DeviceUnavailableError: A record has broken the CUDA context, so the process must be replaced.
         """
         for command in self._commands:
-            if not isinstance(command, Start):  # the gateway has dropped a task that had already ended
-                continue
-            try:
-                with self._session.time_task(len(command.group) or 1):
-                    reply = self._run_task(command)
-            except TaskDropped:
-                reply = Dropped(command.task)
-            self._session.send(reply)
-            if self._has_gpu and isinstance(reply, Failed):
-                check_context()
+            assert isinstance(command, Run)
+            started = self._session.read_code_seconds()
+            if self._transform.shares_calls:
+                records = self._run_together(command.tasks)
+            else:
+                records = sum(self._run_together([task]) for task in command.tasks)
+            if records:
+                self._pace.record(self._session.read_code_seconds() - started, len(command.tasks), records)
+                self._publish_pace()
 
-    def _run_task(self, start: Start) -> Reply:
-        """Run the records of a task, and return the reply that ends it."""
+    def _publish_pace(self) -> None:
+        self._table.held_tasks[self._worker] = self._pace.held_tasks
+        self._table.task_records[self._worker] = self._pace.task_records
+
+    def _run_together(self, tasks: Sequence[RecordTask]) -> int:
+        """Run some tasks with equal settings, reply to each, and return the number of their records."""
         session = self._session
+        opened = []
+        for task in tasks:
+            open_task = self._open(*task)
+            if open_task is not None:
+                opened.append(open_task)
+        count = sum(len(task.records) for task in opened)
+        if opened:
+            session.count_items(count)
+            session.time_group(is_running=len(opened) > 1)
+            self._run_open_tasks(opened, self._begin(opened, count, settings=tasks[0][3]))
+            session.time_group(is_running=False)
+        session.send()
+        return count
+
+    def _open(self, number: int, first_item: int, source: object, settings: RecordSettings) -> _OpenTask | None:
+        """Return the records of a task, or else None after a reply that ends it."""
+        # The order matters: the gateway revokes first, and later takes back the tasks that have not been published.
+        self._table.started_task[self._worker] = number
+        if number <= self._table.revoked_task[self._worker]:
+            self._session.hold(Dropped(number))
+            return None
+        if isinstance(source, list):
+            return _OpenTask(number, first_item, list(map(self._read_item, source)))
+        assert isinstance(source, bytes)
+        try:
+            return _OpenTask(number, 0, self._open_body(number, source, settings))
+        except DataError as error:
+            self._session.hold(Failed(number, InvalidItemError(error.message)))
+        except RecursionError:
+            self._session.hold(Failed(number, InvalidItemError("a record has too many levels of nesting")))
+        return None
+
+    def _read_item(self, item: object) -> RecordArguments:
+        if isinstance(item, bytes):
+            return self._transform.reader.read(*unpack_record(item))
+        assert isinstance(item, Mapping)
+        return self._transform.read_tensors(item)
+
+    def _open_body(self, number: int, body: bytes, settings: RecordSettings) -> list[RecordArguments]:
+        """Return the first records of a request. The gateway gets the others back, for any worker."""
+        records, params, request_id, is_columnar = self._requests.read(body, settings.max_records)
+        if params is not None and not self._transform.takes_params:
+            raise DataError(_NO_PARAMS)
+        limit = 1 if settings.needs_own_rows else self._pace.task_records
+        if len(records) > limit or settings.keeps_records:
+            packed = [pack_record(record, params) for record in records]
+            self._session.send(Opened(number, len(records), request_id, is_columnar, packed, min(limit, len(records))))
+        elif len(records) > 1 or request_id is not None or is_columnar:
+            self._session.hold(Opened(number, len(records), request_id, is_columnar, (), len(records)))
+        return [self._transform.reader.read(record, params) for record in records[:limit]]
+
+    def _begin(self, tasks: Sequence[_OpenTask], count: int, settings: RecordSettings) -> RunContext:
         members = self._members
-        session.count_items(len(start.group) or 1)
-        members.begin(start)
-        hands_over = self._keeps_outputs and not start.group
+        members.begin()
         if isinstance(members, CellMembers):
-            members.hands_over = hands_over
-            members.reads_members = self._transform.options.reads_members or any(map(is_member_output, start.wanted))
-        context = RunContext(start.wanted, members, session.read_config, session.can_merge, session.stop_merging)
-        if start.group:
-            return self._run_group(start, context)
+            members.owners = [
+                (task.number, task.first_item + row) for task in tasks for row in range(len(task.records))
+            ]
+            members.max_rows = settings.max_rows
+            members.hands_over = self._keeps_outputs and count == 1
+            has_member_outputs = any(map(is_member_output, settings.wanted))
+            members.reads_members = self._transform.options.reads_members or has_member_outputs
+        if settings not in self._contexts:
+            self._contexts = {settings: self._create_context(settings)}
+        return self._contexts[settings]
 
-        outcome = self._describe_outcome(start, self._transform.try_record(start.inputs, context))
-        if isinstance(outcome, EnsembleError):
-            return Failed(start.task, outcome)
-        return Finished(start.task, None if hands_over else outcome)
+    def _create_context(self, settings: RecordSettings) -> RunContext:
+        session = self._session
+        callbacks = (session.read_config, session.can_merge, session.stop_merging)
+        return RunContext(settings.wanted, self._members, *callbacks, writes_json=settings.writes_json)
 
-    def _run_group(self, start: Start, context: RunContext) -> Reply:
-        outcomes: dict[int, Tensors | EnsembleError] = {}
+    def _run_open_tasks(self, tasks: Sequence[_OpenTask], context: RunContext) -> None:
+        outcomes = self._transform.run_requests([task.records for task in tasks], context)
         report_time = time.monotonic() + _REPORT_SECONDS
-        for position, outcome in enumerate(self._transform.run_group(start.group, context)):
-            if self._has_gpu and isinstance(outcome, Exception):
-                check_context()  # if it raises, each record starts again alone
-            outcomes[position] = self._describe_outcome(start, outcome)
-            self._members.position = position + 1
-            has_further_records = position + 1 < len(start.group)
-            if has_further_records and time.monotonic() >= report_time:
-                self._session.send(Answered(start.task, outcomes, is_last=False))
-                outcomes = {}
+        position = 0
+        for index, task in enumerate(tasks):
+            try:
+                outcome = next(outcomes)
+            except TaskDropped:
+                self._session.hold(*(Dropped(task.number) for task in tasks[index:]))
+                return
+            self._session.hold(self._describe_outcome(task, position, outcome))
+            position += len(task.records)
+            if self._has_gpu and isinstance(outcome, RecordFailure):
+                self._session.send()
+                check_context()
+            if time.monotonic() >= report_time:
+                self._session.send()
                 report_time = time.monotonic() + _REPORT_SECONDS
-        return Answered(start.task, outcomes, is_last=True)
 
-    def _describe_outcome(self, start: Start, outcome: Outcome) -> Tensors | EnsembleError:
-        """Return the outcome of the running record as the gateway gets it."""
-        unknown_categories = self._members.take_unknown_categories(self._members.position)
-        if isinstance(outcome, Exception):
-            return self._session.report_failure(start.task, outcome).error
-        if unknown_categories:
-            return {**outcome, UNKNOWN_CATEGORIES: np.array(unknown_categories, object)}
-        return outcome
+    def _describe_outcome(self, task: _OpenTask, position: int, outcome: RequestOutcome) -> Reply:
+        """Return the reply that ends a task, whose first record has a position among all that run together."""
+        if isinstance(outcome, RecordFailure):
+            if isinstance(outcome.error, CallFailedError):
+                return Dropped(task.number)
+            return self._session.report_failure(task.number, outcome.error)._replace(item=outcome.record)
+
+        members = self._members
+        if isinstance(members, CellMembers) and members.hands_over:
+            return Answered(task.number, None, None, ())
+        texts = None if outcome[0].text is None else [result.text for result in outcome]
+        tensors = None if outcome[0].tensors is None else [result.tensors for result in outcome]
+        return Answered(task.number, texts, tensors, members.take_unknown_categories(position, len(outcome)))
 
 
-def _list_paddings(transform: RecordTransform) -> list[TokenPadding]:
-    assert isinstance(transform, SavedRecordFunctions)
+def _list_paddings(transform: SavedRecordFunctions) -> list[TokenPadding]:
     return [function.padding for function in transform.layout.functions if function.padding is not None]
 
 
-def _list_sampled_members(config: RuntimeConfig, transform: RecordTransform) -> frozenset[str]:
+def _list_sampled_members(config: RuntimeConfig, transform: SavedRecordFunctions) -> frozenset[str]:
     """Return the members whose cells are compared with the own methods. A Python member has the same code."""
     if any(device.kind is DeviceKind.SIMULATED for device in config.devices):
         return frozenset()

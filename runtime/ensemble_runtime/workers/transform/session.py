@@ -33,6 +33,7 @@ from ensemble_runtime.shm.transform_channel import (
 )
 from ensemble_runtime.shm.transform_table import MEMBER_COUNTERS
 from ensemble_runtime.transforms.base import Array, InvalidItemError, ItemTooLargeError, Tensors, TransformError
+from ensemble_runtime.transforms.records import HttpStatusError
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ class WorkerSession:
         self._combined_outputs = arena.config.combined_outputs
         self._member_counters = self._table.member_counters[worker]
         self._paused_nanoseconds = 0
+        self._held: list[Reply] = []
         self._members = [member.name for member in arena.config.members]
         # The counter continues that of earlier processes, and leaves out the time of loading.
         self._cpu_offset = self._table.cpu_nanoseconds[worker] - time.process_time_ns()
@@ -66,8 +68,15 @@ class WorkerSession:
                 return
             yield cast(list[Command], decoder.feed(buffer[:size]))
 
+    def hold(self, *replies: Reply) -> None:
+        """Keep replies for the next `send`. Only a worker with a single thread may do that."""
+        self._held += replies
+
     def send(self, *replies: Reply) -> None:
-        """Send replies in one frame."""
+        """Send replies in one frame, after those that are held."""
+        if self._held:
+            replies = (*self._held, *replies)
+            self._held.clear()
         if not replies:
             return
         pieces = encode_frame(replies)
@@ -168,22 +177,17 @@ class WorkerSession:
         for index, amount in enumerate(amounts, member * MEMBER_COUNTERS):
             self._member_counters[index] += amount
 
-    @contextmanager
-    def time_task(self, records: int) -> Iterator[None]:
-        """Count the time of a task's code. The supervisor ends a group that holds up its records for too long."""
-        started = time.monotonic_ns()
-        self._paused_nanoseconds = 0
-        self._table.group_since[self.worker] = started if records > 1 else 0
-        try:
-            yield
-        finally:
-            self._table.group_since[self.worker] = 0
-            self._table.code_nanoseconds[self.worker] += time.monotonic_ns() - started - self._paused_nanoseconds
-            self._table.finished_records[self.worker] += records
+    def read_code_seconds(self) -> float:
+        """Return a clock that stands still while members compute for calls that records may share."""
+        return (time.monotonic_ns() - self._paused_nanoseconds) / 1e9
+
+    def time_group(self, *, is_running: bool) -> None:
+        """Publish whether several tasks run together. The supervisor ends a worker in which one holds up the others."""
+        self._table.group_since[self.worker] = time.monotonic_ns() if is_running else 0
 
     @contextmanager
     def pause_group_timer(self) -> Iterator[None]:
-        """Leave the block out of `time_task`, because the members compute meanwhile."""
+        """Leave the block out of `time_group` and `read_code_seconds`, because the members compute meanwhile."""
         started = time.monotonic_ns()
         is_group = bool(self._table.group_since[self.worker])
         self._table.group_since[self.worker] = 0
@@ -205,6 +209,8 @@ class WorkerSession:
     def report_failure(self, task: int, error: Exception) -> Failed:
         """Count an error, log it unless a transform has rejected the item, and return the reply that ends its task."""
         self._increment(self._table.errors, 1)
+        if isinstance(error, HttpStatusError):
+            return Failed(task, error)
         # A transform's own subclass could not be unpickled in the gateway.
         kind: type[EnsembleError] = TransformError
         if isinstance(error, InvalidItemError):

@@ -1,14 +1,12 @@
-"""A gateway's connections to its transform workers, and the choice of a worker for each task."""
+"""The order in which requests get their turn, and the choice of a worker for each item."""
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import NamedTuple, cast
+from collections.abc import Iterator
+from typing import NamedTuple
 
-from ensemble_runtime.dispatch.transforms.tasks import Job, Task, TaskState
-from ensemble_runtime.shm.transform_channel import Command, FrameDecoder, Reply, encode_frame
+from ensemble_runtime.dispatch.transforms.tasks import Job, Task, TaskState, WorkerConnection
 
 _MAX_TASKS = 64
 """The items in one worker. Most of them only wait for their rows."""
@@ -27,76 +25,13 @@ class _Load(NamedTuple):
     tasks: int
 
 
-class WorkerConnection(asyncio.Protocol):
-    """The connection to one process of a transform worker."""
-
-    _transport: asyncio.Transport
-
-    def __init__(
-        self,
-        worker: int,
-        pid: int,
-        on_reply: Callable[[WorkerConnection, Reply], None],
-        on_lost: Callable[[WorkerConnection], None],
-    ) -> None:
-        self.worker = worker
-        self.pid = pid
-        self.tasks: dict[int, Task] = {}
-        """The tasks whose end the worker has not reported, by number."""
-        self.is_lost = False
-        self._on_reply = on_reply
-        self._on_lost = on_lost
-        self._decoder = FrameDecoder()
-        self._outbox: list[Command] = []
-
-    @property
-    def is_preprocessing(self) -> bool:
-        """Whether it has a task that has offered no row yet, or an abandoned one that may still be running."""
-        return any(task.state is not TaskState.STREAMING for task in self.tasks.values())
-
-    @property
-    def is_retrying(self) -> bool:
-        """Whether it has a task during which another worker has died."""
-        return any(task.has_crashed for task in self.tasks.values())
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.Protocol`."""
-        self._transport = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`."""
-        for reply in self._decoder.feed(data):
-            self._on_reply(self, cast(Reply, reply))
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """See `asyncio.Protocol`."""
-        self.is_lost = True
-        self._on_lost(self)
-
-    def abort(self) -> None:
-        """Close the connection of a process that has exited."""
-        self._transport.abort()
-
-    def send(self, command: Command) -> None:
-        """Add a command to the next `flush`."""
-        self._outbox.append(command)
-
-    def flush(self) -> None:
-        """Write the commands as one frame."""
-        if self._outbox and not self._transport.is_closing():
-            self._transport.writelines(encode_frame(self._outbox))
-        self._outbox = []
-
-
 Assignment = tuple[Task, WorkerConnection]
 
 
 class TaskQueue:
     """The tasks that wait for a worker. Requests of equal priority take turns, item by item."""
 
-    def __init__(self, *, is_one_at_a_time: bool = False) -> None:
-        """With `is_one_at_a_time`, a worker gets a task only if it has none."""
-        self._max_tasks = 1 if is_one_at_a_time else _MAX_TASKS
+    def __init__(self) -> None:
         self._jobs: dict[int, dict[Job, None]] = {}
         """By priority: an ordered set."""
         self._retries: deque[Task] = deque()
@@ -110,19 +45,28 @@ class TaskQueue:
         """Queue the unstarted tasks of a job."""
         self._jobs.setdefault(job.options.priority, {})[job] = None
 
+    def add_first(self, job: Job) -> None:
+        """Queue a job before all others of its priority."""
+        priority = job.options.priority
+        self._jobs[priority] = {job: None} | self._jobs.get(priority, {})
+
     def remove(self, job: Job) -> None:
         """Remove a job, if it is queued."""
-        jobs = self._jobs.get(job.options.priority, {})
+        jobs = self._jobs.get(job.options.priority)
+        if jobs is None:
+            return
         jobs.pop(job, None)
         if not jobs:
-            self._jobs.pop(job.options.priority, None)
+            del self._jobs[job.options.priority]
 
-    def list_jobs(self) -> list[Job]:
-        """Return the jobs that have unstarted tasks, in the order in which they are served."""
-        jobs: list[Job] = []
+    def __iter__(self) -> Iterator[Job]:
+        """Yield the jobs that have unstarted tasks, in the order in which they are served."""
         for priority in self._list_priorities():
-            jobs += self._jobs[priority]
-        return jobs
+            yield from self._jobs[priority]
+
+    def count_jobs(self) -> int:
+        """Return the number of the queued jobs."""
+        return sum(map(len, self._jobs.values()))
 
     def _list_priorities(self) -> list[int]:
         return sorted(self._jobs, key=lambda priority: (priority == 0, priority))
@@ -163,14 +107,9 @@ class TaskQueue:
             self.add(job)
         return task
 
-    def iterate_jobs(self) -> Iterator[Job]:
-        """Yield the job that is served next, for as long as there is one. The caller takes a task from each."""
-        while self._jobs:
-            yield next(iter(self._jobs[self._list_priorities()[0]]))
-
     def _choose(self, workers: list[WorkerConnection]) -> tuple[Job, WorkerConnection] | None:
         """Return the first job whose next task can start, and the least loaded worker."""
-        workers = [worker for worker in workers if len(worker.tasks) < self._max_tasks]
+        workers = [worker for worker in workers if len(worker.tasks) < _MAX_TASKS]
         loads = {worker: self._measure_load(worker) for worker in workers}
         available = [worker for worker in workers if self._has_capacity(loads[worker])]
         if not available:
@@ -189,4 +128,4 @@ class TaskQueue:
         return _Load(heavy, len(splitting), len(worker.tasks))
 
     def _has_capacity(self, load: _Load) -> bool:
-        return load.heavy < _MAX_HEAVY and load.splitting < _MAX_SPLITTING and load.tasks < self._max_tasks
+        return load.heavy < _MAX_HEAVY and load.splitting < _MAX_SPLITTING and load.tasks < _MAX_TASKS
