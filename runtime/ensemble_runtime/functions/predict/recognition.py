@@ -10,7 +10,7 @@ import gc
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from operator import attrgetter
@@ -19,10 +19,8 @@ from typing import Any
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.functions.layout import ModelIdentity
 from ensemble_runtime.functions.predict.methods import Handler, Method, watch_method
+from ensemble_runtime.functions.predict.router import Router
 from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
-
-Attach = Callable[[str, Any], ExitStack]
-"""Routes the calls of an object as those of the model with a name. Closing the result undoes that."""
 
 
 def find_class(module: str, name: str) -> type | None:
@@ -37,14 +35,14 @@ class Recognizer:
     """Keeps at most one instance of each model alive, so that a project can still unload its models."""
 
     def __init__(
-        self, identities: Mapping[str, ModelIdentity], methods: Mapping[str, Collection[str]], root: str, attach: Attach
+        self, identities: Mapping[str, ModelIdentity], methods: Mapping[str, Collection[str]], root: str, router: Router
     ) -> None:
         """`identities` and the planned `methods` are by the models' names. `root` is that of the private copy."""
         self._pending = dict(identities)
         """The models whose classes have not been imported yet."""
         self._methods = methods
         self._root = root
-        self._attach = attach
+        self._router = router
         self._names: dict[type, dict[str, str]] = {}
         """By class and fingerprint."""
         self._inspected: dict[int, weakref.ref[Any]] = {}
@@ -75,6 +73,9 @@ class Recognizer:
     def _find_handler(self, method: str, model: Any) -> Handler | None:
         if id(model) in self._inspected or type(model) not in self._names:
             return None
+        # A member has its own copy of the model, with the same fingerprint. It must not take the program's place.
+        if not self._router.is_program_calling():
+            return None
         return partial(self._call_first, model, method)
 
     def _call_first(self, model: Any, method: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -95,5 +96,5 @@ class Recognizer:
         if name in self._attached:
             self._attached.pop(name).close()
         limit_estimator_threads(model, 1)
-        self._attached[name] = self._attach(name, model)
+        self._attached[name] = self._router.attach(name, model)
         return True

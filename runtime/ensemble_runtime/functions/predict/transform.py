@@ -84,7 +84,7 @@ class PredictFunction(SavedRecordFunctions):
             root = load_project(self.context.files)
         if has_params(unwrap_function(get_project_function())):
             self._functions_with_params.add(_NAME)
-        recognizer = Recognizer(identities, methods, str(root), self._router.attach)
+        recognizer = Recognizer(identities, methods, str(root), self._router)
         recognizer.attach_loaded_models()
         return recognizer
 

@@ -72,7 +72,8 @@ def test_only_an_equal_instance_is_routed_and_an_unloaded_one_is_freed(monkeypat
 
     early = Model(0)
     identities = {"fold": ModelIdentity(module="m", class_name="Model", fingerprint="1")}
-    recognition.Recognizer(identities, {"fold": {"predict"}}, "/copy", attach).attach_loaded_models()
+    router = SimpleNamespace(attach=attach, is_program_calling=lambda: True)
+    recognition.Recognizer(identities, {"fold": {"predict"}}, "/copy", router).attach_loaded_models()
     early.weight = 1  # as `load_state_dict` does after the import
     assert (early.predict(), Model(2).predict()) == ("fold", "own")
 
