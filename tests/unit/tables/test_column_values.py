@@ -8,7 +8,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from ensemble_runtime.config import TensorSpec, check_inputs
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.combination import check_inputs
 from ensemble_runtime.tables.column_values import ColumnValueError
 from ensemble_runtime.tables.columns import map_columns
 
