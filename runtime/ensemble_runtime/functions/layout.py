@@ -123,6 +123,8 @@ class Record(_Stored):
     """The keys that are always null in `data`, and therefore have no type to restore."""
     other_keys: tuple[str, ...] = Field((), exclude_if=not_)
     """The keys that the functions look up, and that `data` lacks."""
+    has_sample_nulls: bool = Field(False, exclude_if=not_)
+    """Whether a record's null is None unless `data` had another one under its key. Otherwise only the samples show."""
 
     _migrate = model_validator(mode="before")(drop_old_record_fields)
 

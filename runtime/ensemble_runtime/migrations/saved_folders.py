@@ -59,6 +59,20 @@ def drop_old_record_fields(record: Any) -> Any:
     return {name: value for name, value in record.items() if name != "exact_functions"}
 
 
+def list_keys_with_nulls(records: Sequence[Mapping[Any, Any]]) -> set[Any]:
+    """Return the keys that had a null in the sample, given the stored records with None for each null.
+
+    Up to release 0.9.0, a layout also said NaN for a key that had no null, if the function raised on None. The stored
+    records then include the probes for that, which are the first record with some nulls.
+    """
+    keys = set()
+    for position, record in enumerate(records):
+        is_probe = position > 0 and all(value in (None, records[0][key]) for key, value in record.items())
+        if not is_probe:
+            keys |= {key for key, value in record.items() if value is None}
+    return keys
+
+
 def list_header_modules(header: Mapping[str, Any], shared_packages: Collection[str]) -> list[str]:
     """Return the modules that an archive's objects refer to.
 

@@ -55,6 +55,8 @@ class TransformContext:
     """The inputs that it produces, and the outputs that it merges."""
     files: Mapping[str, Path] = field(default_factory=dict)
     """Its files by role. Their digests and opt-ins have been checked."""
+    find_samples: Callable[[], Path] | None = None
+    """Returns the file of the ensemble's `verification`, if this process has it."""
     combination: Combination = field(default_factory=Combination)
     """How the members' outputs for a row are combined."""
     members: tuple[str, ...] = ()

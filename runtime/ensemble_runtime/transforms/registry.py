@@ -5,6 +5,7 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from ensemble_runtime.config.transforms.spec import (
     format_file_key,
     list_transform_files,
 )
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.storage.cache import FetchedModel, fetch, verified_path
 from ensemble_runtime.transforms.base import BatchTransform, Transform, TransformContext
@@ -72,6 +74,7 @@ def load_chain(
             items=signatures[index],
             parts=signatures[index + 1],
             files=paths,
+            find_samples=partial(verified_path, files[SAMPLES_KEY]) if SAMPLES_KEY in files else None,
             combination=ensemble.combination,
             members=members if options.names_members else (),
             threads=threads,

@@ -42,7 +42,7 @@ def choose_nulls(plain: PlainEnsemble, sample: Sample, layout: Record, warnings:
             f"{format_names(names)}: None and NaN give different results, and a missing value is taken for {guess}; "
             "to choose, add a record with a missing value to `data`"
         )
-    return layout.model_copy(update={"columns": tuple(columns.values())})
+    return layout.model_copy(update={"columns": tuple(columns.values()), "has_sample_nulls": True})
 
 
 def _probe_column(plain: PlainEnsemble, sample: Sample, column: Column) -> tuple[bool, bool]:
