@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 from sklearn.ensemble import RandomForestClassifier, VotingClassifier
 from sklearn.feature_extraction.text import TfidfVectorizer
-from sklearn.linear_model import LogisticRegression
+from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.naive_bayes import MultinomialNB
 
 from benchmarks.workloads.breadth_detectors import fit_detectors
@@ -35,6 +35,7 @@ GRADES = {"A": 0, "B": 1, "C": 2, "D": 3}
 HOMES = ("rent", "own", "mortgage")
 BLEND_WEIGHTS = {"lightgbm": 0.4, "xgboost": 0.3, "catboost": 0.3}
 TEXT_FEATURES = 3000
+SAMPLE_RECORDS = 16
 
 
 class FunctionEnsemble(Protocol):
@@ -229,7 +230,26 @@ def create_eager_networks() -> Trained:
     return _split_records(EagerNetworks(len(records[0])), records)
 
 
+def _average_calls(model: Ridge, calls: int, record: Record) -> Record:
+    row = np.array([list(record.values())])
+    return {"score": sum(float(model.predict(row)[0]) for _ in range(calls)) / calls}
+
+
+def train_repeated_calls(calls: int) -> Trained:
+    """Train a ridge regression for a function without members, whose time only the number of its calls sets."""
+    rows = np.random.default_rng(0).normal(size=(SAMPLE_RECORDS + RECORDS, 16)).round(3)
+    records = [{f"x{column}": value for column, value in enumerate(row)} for row in rows.tolist()]
+    function = partial(_average_calls, Ridge().fit(rows, rows.sum(axis=1)), calls)
+    return Trained(UnchangedFunction({}, function), records[:SAMPLE_RECORDS], records[SAMPLE_RECORDS:])
+
+
+def _describe_repeated_calls(calls: int) -> FunctionWorkload:
+    description = f"a function without members that calls a ridge regression {calls:,} times"
+    return FunctionWorkload(f"predict-calls-{calls}", description, partial(train_repeated_calls, calls), min_ratio=0.95)
+
+
 FUNCTION_WORKLOADS = (
+    *map(_describe_repeated_calls, (2, 20, 200, 2000)),
     FunctionWorkload(
         "record-frame",
         "a function that makes a one-row DataFrame for three boosters, with a label and a text in the result",
