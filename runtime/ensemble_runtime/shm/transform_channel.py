@@ -23,7 +23,7 @@ import io
 import pickle
 import struct
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import numpy as np
 
@@ -91,8 +91,8 @@ class RecordSettings(NamedTuple):
 
 RecordSource = bytes | list[bytes | Tensors] | None
 """A body, or for each record the result of `pack_record` or its inputs."""
-RecordTask = tuple[int, int, RecordSource, RecordSettings]
-"""Its number, the position of its first record in the request, its records, and its settings."""
+RecordTask = tuple[int, int, RecordSource, tuple[Any, ...]]
+"""Its number, the position of its first record in the request, its records, and the fields of its `RecordSettings`."""
 
 
 class Run(NamedTuple):
@@ -234,9 +234,12 @@ def _reduce_array(values: Array) -> Any:
 
 
 _REDUCERS: dict[type, Any] = {np.ndarray: _reduce_array}
+_MESSAGE_TYPES: tuple[Any, ...] = (*get_args(Command), *get_args(Reply))
+_TYPE_CODES = {message_type: code for code, message_type in enumerate(_MESSAGE_TYPES)}
+"""A message travels as a code and a plain tuple, because pickle would import its class for each frame."""
 
 
-def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:
+def encode_frame(messages: Sequence[Command | Reply]) -> list[bytes | memoryview]:
     """Return the pieces to write for some messages. They may refer to the memory of large arrays."""
     buffers: list[memoryview] = []
 
@@ -249,8 +252,10 @@ def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:
     file = io.BytesIO()
     pickler = pickle.Pickler(file, protocol=5, buffer_callback=is_in_band)
     pickler.dispatch_table = _REDUCERS
-    pickler.dump(messages)
-    pickled = file.getbuffer()
+    pickler.dump([(_TYPE_CODES[type(message)], *message) for message in messages])
+    pickled = file.getvalue()
+    if not buffers:
+        return [_HEADER.pack(len(pickled), 0) + pickled]
     sizes = [_SIZE.pack(len(buffer)) for buffer in buffers]
     return [b"".join((_HEADER.pack(len(pickled), len(buffers)), *sizes, pickled)), *buffers]
 
@@ -260,12 +265,15 @@ class FrameDecoder:
 
     def __init__(self) -> None:
         self._messages: list[object] = []
+        self._header = memoryview(bytearray(_HEADER.size))
         self._targets = self._parse()
         self._target = next(self._targets)
 
     def feed(self, data: bytes | memoryview) -> list[object]:
         """Consume the next bytes, and return the messages that they complete."""
         rest = memoryview(data)
+        if self._target is self._header:
+            rest = self._read_whole_frames(rest)
         while rest:
             count = min(len(rest), len(self._target))
             self._target[:count] = rest[:count]
@@ -275,12 +283,23 @@ class FrameDecoder:
         self._messages = []
         return messages
 
+    def _read_whole_frames(self, data: memoryview) -> memoryview:
+        """Read the frames without buffers that have arrived at once, as most do, and return the other bytes."""
+        start = 0
+        while start + _HEADER.size <= len(data):
+            pickle_size, buffer_count = _HEADER.unpack_from(data, start)
+            end = start + _HEADER.size + pickle_size
+            if buffer_count or end > len(data):
+                break
+            self._load_messages(data[start + _HEADER.size : end], ())
+            start = end
+        return data[start:]
+
     def _parse(self) -> Iterator[memoryview]:
         """Yield the buffers to fill, one after the other."""
-        header = memoryview(bytearray(_HEADER.size))
         while True:
-            yield header
-            yield from self._parse_body(*_HEADER.unpack(header))
+            yield self._header
+            yield from self._parse_body(*_HEADER.unpack(self._header))
 
     def _parse_body(self, pickle_size: int, buffer_count: int) -> Iterator[memoryview]:
         sizes_end = buffer_count * _SIZE.size
@@ -288,4 +307,8 @@ class FrameDecoder:
         yield body
         buffers = [np.empty(size, np.uint8).data for (size,) in _SIZE.iter_unpack(body[:sizes_end])]
         yield from buffers
-        self._messages += pickle.loads(body[sizes_end:], buffers=buffers)  # noqa: S301  # see the module's docstring
+        self._load_messages(body[sizes_end:], buffers)
+
+    def _load_messages(self, pickled: memoryview, buffers: Sequence[memoryview]) -> None:
+        for message in pickle.loads(pickled, buffers=buffers):  # noqa: S301  # see the module's docstring
+            self._messages.append(tuple.__new__(_MESSAGE_TYPES[message[0]], message[1:]))

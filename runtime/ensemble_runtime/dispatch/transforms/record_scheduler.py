@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.spec import find_functions_options
@@ -53,8 +54,11 @@ _MAX_COLLECTED_REQUESTS = 64
 _REQUEST_SHARE = 3 / 4
 """The share of the workers that one request may hold, so that its hanging records do not block all other clients."""
 
-_create_settings = lru_cache(RecordSettings)
-"""Equal settings are one object, which a message holds once."""
+
+@lru_cache
+def _list_settings(*fields: Any) -> tuple[Any, ...]:
+    """Return the fields of `RecordSettings`. Equal ones are one object, which a message holds once."""
+    return tuple(RecordSettings(*fields))
 
 
 class RecordScheduler(TaskScheduler):
@@ -216,7 +220,7 @@ class RecordScheduler(TaskScheduler):
             worker.tasks[task.number] = task
             wanted = name_member_outputs(job) if job.options.individually and not self._keeps_outputs else job.wanted
             limits = (self._max_records, self._window.group_rows)
-            settings = _create_settings(wanted, lease.writes_json, lease.keeps_records, needs_own_rows, *limits)
+            settings = _list_settings(wanted, lease.writes_json, lease.keeps_records, needs_own_rows, *limits)
             entries.append((task.number, task.first_item, task.source, settings))
         worker.send(Run(entries))
 

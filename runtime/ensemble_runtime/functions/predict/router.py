@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -43,15 +42,17 @@ class _SharedCall:
     """The members whose outputs the code has not asked for yet."""
 
 
-@dataclass(eq=False)
 class RecordCalls:
     """The calls of one run of the function."""
 
-    members: Members
-    replaced: Collection[str] = ()
-    """The members whose files were not built from the models, and whose outputs therefore define the result."""
-    shared: deque[_SharedCall] = field(default_factory=partial(deque, maxlen=_MAX_SHARED_CALLS))
-    pid: int = field(default_factory=os.getpid)
+    __slots__ = ("members", "pid", "replaced", "shared")
+
+    def __init__(self, members: Members, replaced: Collection[str] = ()) -> None:
+        self.members = members
+        self.replaced = replaced
+        """The members whose files were not built from the models, and whose outputs therefore define the result."""
+        self.shared: list[_SharedCall] = []
+        self.pid = os.getpid()
 
 
 class Router:
@@ -176,6 +177,7 @@ class Router:
             names = None if len(route.siblings) == self._member_count else route.siblings
             shared = _SharedCall(rows, record.members.predict(MemberCall(rows, names)), set(route.siblings))
             record.shared.append(shared)
+            del record.shared[:-_MAX_SHARED_CALLS]
 
         shared.unread.remove(member)
         if not shared.unread:

@@ -60,6 +60,7 @@ class PredictFunction(SavedRecordFunctions):
         self.shares_calls = self.is_vectorized and not options.side_effects
         routes = list_routes(self.layout, self._rows)
         self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
+        self._has_routes = bool(routes)
         routed = {route.call.model for route in routes}
         models = {name: model for name, model in self._objects[MODELS_KEY].items() if name in routed}
         self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
@@ -218,6 +219,8 @@ class PredictFunction(SavedRecordFunctions):
         return self._results.split_batch(result, len(records))
 
     def _call_predict(self, argument: Any, params: Params, context: RunContext) -> Any:
+        if not self._has_routes:
+            return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
         if self._recognizer is not None:
             self._recognizer.watch_classes()
         replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)

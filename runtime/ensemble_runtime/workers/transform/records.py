@@ -10,7 +10,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import chain as flatten
+from typing import Any
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
@@ -75,7 +77,7 @@ class RecordRunner:
         self._has_gpu = config.has_gpu_workers
         self._commands = flatten.from_iterable(session.receive())
         self._requests = RequestReader(list(map(str, transform.layout.record.names)))
-        self._contexts: dict[RecordSettings, RunContext] = {}
+        self._get_settings = lru_cache(self._create_settings)
         self._pace = Pace(
             shares_calls=transform.shares_calls, is_vectorized=transform.is_vectorized, can_queue=bool(config.in_place)
         )
@@ -110,9 +112,12 @@ class RecordRunner:
             assert isinstance(command, Run)
             started = self._session.read_code_seconds()
             if self._transform.shares_calls:
+                self._session.time_group(is_running=len(command.tasks) > 1)
                 records = self._run_together(command.tasks)
+                self._session.time_group(is_running=False)
             else:
                 records = sum(self._run_together([task]) for task in command.tasks)
+            self._session.publish_cpu_time()
             if records:
                 self._pace.record(self._session.read_code_seconds() - started, len(command.tasks), records)
                 self._publish_pace()
@@ -125,17 +130,18 @@ class RecordRunner:
         """Run some tasks with equal settings, reply to each, and return the number of their records."""
         session = self._session
         opened = []
-        for task in tasks:
-            open_task = self._open(*task)
-            if open_task is not None:
-                opened.append(open_task)
-        count = sum(len(task.records) for task in opened)
+        count = 0
+        for number, first_item, source, fields in tasks:
+            settings, context = self._get_settings(fields)
+            task = self._open(number, first_item, source, settings)
+            if task is not None:
+                opened.append(task)
+                count += len(task.records)
         if opened:
-            session.count_items(count)
-            session.time_group(is_running=len(opened) > 1)
-            self._run_open_tasks(opened, self._begin(opened, count, settings=tasks[0][3]))
-            session.time_group(is_running=False)
-        session.send()
+            self._table.items[self._worker] += count
+            self._begin(opened, count, settings)
+            self._run_open_tasks(opened, context)
+        session.send_held()
         return count
 
     def _open(self, number: int, first_item: int, source: object, settings: RecordSettings) -> _OpenTask | None:
@@ -175,7 +181,7 @@ class RecordRunner:
             self._session.hold(Opened(number, len(records), request_id, is_columnar, (), len(records)))
         return [self._transform.reader.read(record, params) for record in records[:limit]]
 
-    def _begin(self, tasks: Sequence[_OpenTask], count: int, settings: RecordSettings) -> RunContext:
+    def _begin(self, tasks: Sequence[_OpenTask], count: int, settings: RecordSettings) -> None:
         members = self._members
         members.begin()
         if isinstance(members, CellMembers):
@@ -186,14 +192,12 @@ class RecordRunner:
             members.hands_over = self._keeps_outputs and count == 1
             has_member_outputs = any(map(is_member_output, settings.wanted))
             members.reads_members = self._transform.options.reads_members or has_member_outputs
-        if settings not in self._contexts:
-            self._contexts = {settings: self._create_context(settings)}
-        return self._contexts[settings]
 
-    def _create_context(self, settings: RecordSettings) -> RunContext:
+    def _create_settings(self, fields: tuple[Any, ...]) -> tuple[RecordSettings, RunContext]:
+        settings = RecordSettings(*fields)
         session = self._session
         callbacks = (session.read_config, session.can_merge, session.stop_merging)
-        return RunContext(settings.wanted, self._members, *callbacks, writes_json=settings.writes_json)
+        return settings, RunContext(settings.wanted, self._members, *callbacks, writes_json=settings.writes_json)
 
     def _run_open_tasks(self, tasks: Sequence[_OpenTask], context: RunContext) -> None:
         outcomes = self._transform.run_requests([task.records for task in tasks], context)
@@ -208,10 +212,10 @@ class RecordRunner:
             self._session.hold(self._describe_outcome(task, position, outcome))
             position += len(task.records)
             if self._has_gpu and isinstance(outcome, RecordFailure):
-                self._session.send()
+                self._session.send_held()
                 check_context()
             if time.monotonic() >= report_time:
-                self._session.send()
+                self._session.send_held()
                 report_time = time.monotonic() + _REPORT_SECONDS
 
     def _describe_outcome(self, task: _OpenTask, position: int, outcome: RequestOutcome) -> Reply:

@@ -6,7 +6,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import cast
 
@@ -69,21 +69,31 @@ class WorkerSession:
             yield cast(list[Command], decoder.feed(buffer[:size]))
 
     def hold(self, *replies: Reply) -> None:
-        """Keep replies for the next `send`. Only a worker with a single thread may do that."""
+        """Keep replies for the next frame. Only a worker with a single thread may do that."""
         self._held += replies
+
+    def send_held(self) -> None:
+        """Send the replies that `hold` has kept, if there are any."""
+        if self._held:
+            self._write_frame(self._held)
+            self._held.clear()
 
     def send(self, *replies: Reply) -> None:
         """Send replies in one frame, after those that are held."""
-        if self._held:
-            replies = (*self._held, *replies)
-            self._held.clear()
         if not replies:
             return
-        pieces = encode_frame(replies)
         with self._send_lock:
-            self._table.cpu_nanoseconds[self.worker] = self._cpu_offset + time.process_time_ns()
-            for piece in pieces:
-                self._connection.sendall(piece)
+            self.publish_cpu_time()
+            self._write_frame([*self._held, *replies])
+            self._held.clear()
+
+    def _write_frame(self, replies: Sequence[Reply]) -> None:
+        for piece in encode_frame(replies):
+            self._connection.sendall(piece)
+
+    def publish_cpu_time(self) -> None:
+        """Update the counter of this worker's CPU time."""
+        self._table.cpu_nanoseconds[self.worker] = self._cpu_offset + time.process_time_ns()
 
     def view_inputs(self, fill: Fill, shapes: Shapes) -> list[Array]:
         """Return the writable rows of each input, and count them."""
