@@ -222,6 +222,9 @@ bench-real: $(DEV_READY) ## Published image and text models and tree folds, comp
 bench-score: $(DEV_READY) ## Throughput and peak memory of batch inference, compared with a PyTorch DataLoader loop
 	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
 
+bench-interfaces: $(DEV_READY) ## Time of a saved function through JSON, CSV, V2, gRPC and the Python client
+	$(BIN)/python -m benchmarks.serving.record_interfaces $(ARGS)
+
 bench-tables: $(DEV_READY) ## CPU time of reading a CSV file, compared with pandas
 	$(BIN)/python -m benchmarks.workloads.tables $(ARGS)
 
