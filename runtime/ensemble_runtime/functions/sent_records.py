@@ -38,6 +38,7 @@ JSON_TYPES: dict[ColumnType, frozenset[type]] = {
 }
 """The classes of the parsed values that a column holds without a conversion."""
 _IMMUTABLE_TYPES = frozenset((float, int, bool, str, type(None)))
+_CONTAINER_NAMES = {"list": "an array", "dict": "an object"}
 _FILE_FORMS = (Form.PATH, Form.BYTES)
 
 
@@ -137,14 +138,15 @@ class SentRecord(RecordArguments):
         key = self._find_missing_key(error.__cause__)
         if key is not None:
             return InvalidItemError(f"the record lacks the key {key!r:.80}, which the functions need")
-        expected = [str(name) for name in layout.names if name not in layout.omitted]
-        absent = [name for name in expected if name not in self.values]
+        required = [str(name) for name in layout.names if name not in layout.omitted]
+        absent = [name for name in required if name not in self.values]
         if absent:
             return InvalidItemError(f"the record lacks {format_names(absent)}: {error}")
         for key, column in self.reader.columns.items():
             is_typed = key in self.values and column.name not in layout.untyped
-            if is_typed and _has_other_type(column, self.values[key], error):
-                return InvalidItemError(f"'{key}' is not of the type {column.type}, unlike in `data`: {error}")
+            expected = _name_other_type(column, self.values[key], error) if is_typed else None
+            if expected is not None:
+                return InvalidItemError(f"'{key}' is not {expected}, unlike in `data`: {error}")
         for leaf in layout.leaves:
             if leaf.dtype and not _fits_tensor(self.reader.specs[leaf.tensor], self.values.get(leaf.tensor)):
                 return InvalidItemError(f"'{leaf.tensor}' has another type or shape than in `data`: {error}")
@@ -163,12 +165,15 @@ class SentRecord(RecordArguments):
         return key if key in named else None
 
 
-def _has_other_type(column: Column, value: Any, error: EnsembleError) -> bool:
-    if column.value_type is not None or column.type not in JSON_TYPES:
-        return False
-    if value is None:
-        return "NoneType" in str(error)
-    return type(value) not in JSON_TYPES[column.type]
+def _name_other_type(column: Column, value: Any, error: EnsembleError) -> str | None:
+    """Return the type that a column had in the sample, if a value has another."""
+    if value is None and "NoneType" not in str(error):  # the sample may have had nulls too
+        return None
+    if column.value_type is not None:
+        kind = column.value_type.kind
+        return _CONTAINER_NAMES.get(kind) if type(value).__name__ != kind else None
+    is_other = column.type in JSON_TYPES and type(value) not in JSON_TYPES[column.type]
+    return f"of the type {column.type}" if is_other else None
 
 
 def _choose_converter(column: Column) -> Callable[[Any], Any] | None:

@@ -12,6 +12,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
+from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, read_layout
 from ensemble_runtime.functions.http_errors import read_raised_status
 from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Record
@@ -33,7 +34,7 @@ from ensemble_runtime.transforms.base import (
     TransformError,
     add_batch_axis,
 )
-from ensemble_runtime.transforms.records import HttpStatusError, RecordTransform, RunContext
+from ensemble_runtime.transforms.records import RecordTransform, RunContext
 
 _MAX_MESSAGE_CHARACTERS = 1000
 
@@ -192,11 +193,13 @@ def _read_record_layout(layout: EnsembleLayout, context: TransformContext) -> Re
 
 def describe_failure(error: Exception, record: RecordArguments, position: int | None) -> RecordFailure:
     """Return the failure of a record. It is the client's fault if the record lacks what the sample had."""
-    if not isinstance(error, InvalidItemError | TransformError):
+    if not isinstance(error, EnsembleError):
         cause = error
         error = TransformError(f"transform Functions failed: {summarize_error(cause)}")
         error.__cause__ = cause
-    explained = None if isinstance(error, HttpStatusError) else record.explain_failure(error)
+    explained = None
+    if isinstance(error, TransformError | _RejectedByFunctionError):
+        explained = record.explain_failure(error)
     if explained is None:
         return RecordFailure(error, position)
     explained.logs_traceback = error.__cause__ is not None

@@ -148,12 +148,11 @@ def test_other_layouts_of_a_request(url):
     ("changes", "cause"),
     [
         ({"lines": [{"due": "soon"}]}, "lines[0].due"),
-        ({"lines": "none"}, "expected an array"),
-        ({"codes": json.loads("[" * 40 + "]" * 40)}, "32 levels"),
-        ({"codes": ["x" * 2**22]}, "at most"),
+        ({"lines": "none"}, "'lines' is not an array"),
+        ({"lines": [{"further": json.loads("[" * 40 + "]" * 40)}]}, "32 levels"),
         ({"weights": [[1.0]]}, "item 1: weights"),
         ({"weights": ["one", "two"]}, "weights"),
-        ({"weights": [0] * 600_000}, "padded"),
+        ({"codes": [[]] * 2**20}, "at most"),
     ],
 )
 def test_invalid_record_is_a_bad_request(url, changes, cause):

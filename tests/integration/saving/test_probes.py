@@ -38,7 +38,7 @@ def save(folder, function, data, combine=None, model=MODEL, **options):
 
 
 def fill_number(record):
-    return np.nan_to_num([[record["x"]]], posinf=0)
+    return np.nan_to_num(np.array([[record["x"]]], float))
 
 
 def test_labels_are_not_lengthened_to_documents(tmp_path):
@@ -122,7 +122,7 @@ def test_output_of_another_structure_for_a_missing_value_is_a_warning(tmp_path):
 
 def test_result_of_another_structure_for_a_missing_value_is_json(tmp_path):
     def summarize(outputs, record):
-        return {"sum": outputs["m"][0]} | ({"is_missing": True} if np.isnan(record["x"]) else {})
+        return {"sum": outputs["m"][0]} | ({"is_missing": True} if record["x"] is None else {})
 
     report = save(tmp_path, fill_number, NUMBERS, summarize)
     (output,) = read_spec(report.manifest)["transforms"][0]["options"]["outputs"]
@@ -131,7 +131,7 @@ def test_result_of_another_structure_for_a_missing_value_is_json(tmp_path):
 
 def test_synthetic_record_that_the_server_does_not_reproduce_is_a_warning(tmp_path):
     def add_process_id(outputs, record):
-        return outputs["m"][0] + (os.getpid() if np.isnan(record["x"]) else 0)
+        return outputs["m"][0] + (os.getpid() if record["x"] is None else 0)
 
     report = save(tmp_path, fill_number, NUMBERS, add_process_id, verify=True)
 
