@@ -84,7 +84,6 @@ class RecordSettings(NamedTuple):
     """Whether the gateway needs the records of a body, for the prediction log or an analysis."""
     needs_own_rows: bool
     """Whether each record must be a task of its own."""
-    max_records: int
     max_rows: int
     """The most rows in one offer."""
 

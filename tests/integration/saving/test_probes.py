@@ -38,7 +38,7 @@ def save(folder, function, data, combine=None, model=MODEL, **options):
 
 
 def fill_number(record):
-    return np.nan_to_num(np.array([[record["x"]]], float))
+    return np.nan_to_num(np.array([[record["x"]]], float), posinf=0)
 
 
 def test_labels_are_not_lengthened_to_documents(tmp_path):

@@ -87,6 +87,8 @@ class TransformDispatcher:
         if _has_sliced_requests(config):
             task_items = self.schedulers[0].slice_rows
             self.max_items = MAX_TABLE_ROWS  # the arena holds only a slice
+        elif runs_records(config):
+            self.max_items = MAX_TABLE_ROWS  # a record holds rows only during a call of cells
         self._format = ItemFormat(self.signature, is_batched=self._is_batched, task_items=task_items)
 
     def wrap(self, rows: Pipeline[RowLease], worker_set: int = 0) -> ItemPipeline:

@@ -78,7 +78,6 @@ class RecordScheduler(TaskScheduler):
         self._has_predict = options is not None and options.predict
         self._has_cells = not config.in_place
         self._compares_rows = True
-        self._max_records = max_rows
         self._has_small_records = can_group_records(config)
         self._collector = None if self._has_predict else _create_collector(config)
         self._unknown_categories = arena.gateway_tables.unknown_categories
@@ -219,8 +218,8 @@ class RecordScheduler(TaskScheduler):
             task.worker = worker
             worker.tasks[task.number] = task
             wanted = name_member_outputs(job) if job.options.individually and not self._keeps_outputs else job.wanted
-            limits = (self._max_records, self._window.group_rows)
-            settings = _list_settings(wanted, lease.writes_json, lease.keeps_records, needs_own_rows, *limits)
+            max_rows = self._window.group_rows
+            settings = _list_settings(wanted, lease.writes_json, lease.keeps_records, needs_own_rows, max_rows)
             entries.append((task.number, task.first_item, task.source, settings))
         worker.send(Run(entries))
 

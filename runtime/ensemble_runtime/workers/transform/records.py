@@ -16,6 +16,7 @@ from typing import Any
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
+from ensemble_runtime.config.sizes import MAX_TABLE_ROWS
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
@@ -170,7 +171,7 @@ class RecordRunner:
 
     def _open_body(self, number: int, body: bytes, settings: RecordSettings) -> list[RecordArguments]:
         """Return the first records of a request. The gateway gets the others back, for any worker."""
-        records, params, request_id, is_columnar = self._requests.read(body, settings.max_records)
+        records, params, request_id, is_columnar = self._requests.read(body, MAX_TABLE_ROWS)
         if params is not None and not self._transform.takes_params:
             raise DataError(_NO_PARAMS)
         limit = 1 if settings.needs_own_rows else self._pace.task_records
