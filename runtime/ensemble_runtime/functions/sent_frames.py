@@ -99,7 +99,9 @@ def _can_hold(column: Column, values: list[Any]) -> bool:
         return NULL_TEXT not in values
     if not column.tensor.endswith(NUMBERS_SUFFIX):  # large integers
         return float not in types
-    integers = [abs(value) for value in values if type(value) is int] if int in types else []
+    if int not in types:
+        return True
+    integers = [abs(value) for value in values if type(value) is int]
     return max(integers, default=0) < INTEGER_LIMITS["FP64"]
 
 

@@ -9,22 +9,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, read_layout
 from ensemble_runtime.functions.http_errors import read_raised_status
 from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Record
-from ensemble_runtime.functions.records import Items, RecordArguments, is_null, join_tensors
+from ensemble_runtime.functions.records import Items, RecordArguments, join_tensors
 from ensemble_runtime.functions.result_writer import RecordResult, ResultWriter
 from ensemble_runtime.functions.row_order import PermutedRowsError
 from ensemble_runtime.functions.rows import RowCodec
+from ensemble_runtime.functions.sample_nulls import read_record_layout
 from ensemble_runtime.functions.sent_frames import build_frame
 from ensemble_runtime.functions.sent_records import RecordReader, SentRecord
 from ensemble_runtime.functions.signatures import has_params, unwrap_function
-from ensemble_runtime.migrations.saved_folders import list_keys_with_nulls
-from ensemble_runtime.tables.frames import decode_values
 from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import (
     InvalidItemError,
@@ -147,7 +145,7 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         optional_keys = context.ensemble and context.ensemble.serving.optional_columns
-        self.reader = RecordReader(_read_record_layout(self.layout, context), context.items.inputs, optional_keys or ())
+        self.reader = RecordReader(read_record_layout(self.layout, context), context.items.inputs, optional_keys or ())
 
     @property
     def takes_params(self) -> bool:
@@ -168,27 +166,6 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
         if isinstance(outcome, RecordFailure):
             raise outcome.error
         return [result.tensors or {} for result in outcome]
-
-
-def _read_record_layout(layout: EnsembleLayout, context: TransformContext) -> Record:
-    """Return the layout of a JSON record, whose null is None unless the sample had another one under its key."""
-    record = layout.record
-    scalars = [column for column in record.columns if column.value_type is None]
-    if record.has_sample_nulls or layout.takes_frames or all(column.null == "None" for column in scalars):
-        return record
-
-    stored = []
-    requests = () if context.find_samples is None else read_samples(context.find_samples()).requests
-    for request in requests:
-        values = {column.name: decode_values(column, column.select(request.inputs))[0] for column in scalars}
-        stored.append({name: None if is_null(value) else value for name, value in values.items()})
-    selected = {name for function in layout.functions for name in function.selection or ()}
-    kept = list_keys_with_nulls(stored) | selected
-    columns = []
-    for column in record.columns:
-        is_kept = column.name in kept or column.value_type is not None
-        columns.append(column if is_kept else column.model_copy(update={"null": "None"}))
-    return record.model_copy(update={"columns": tuple(columns)})
 
 
 def describe_failure(error: Exception, record: RecordArguments, position: int | None) -> RecordFailure:

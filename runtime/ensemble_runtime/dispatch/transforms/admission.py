@@ -50,9 +50,7 @@ class MemoryAdmission:
 
     def admit_tasks(self) -> Iterator[Task]:
         """Release the reservations that have ended, and yield the waiting items that fit now."""
-        self._admitted = [
-            task for task in self._admitted if task.state is not TaskState.ENDED or task.worker is not None
-        ]
+        self._admitted = list(filter(_holds_memory, self._admitted))
         free_bytes = self._budget_bytes - sum(map(_get_memory_bytes, self._admitted))
         self._waiting = _sort_live_tasks(self._waiting)
         if self._waiting and self.other_set is not None:
@@ -67,6 +65,10 @@ class MemoryAdmission:
         """Return the reserved memory, with that of the next waiting item if it has arrived before some time."""
         earlier = [task for task in self._waiting[:1] if task.job.arrival < before]
         return sum(map(_get_memory_bytes, (*self._admitted, *earlier)))
+
+
+def _holds_memory(task: Task) -> bool:
+    return task.state is not TaskState.ENDED or task.worker is not None
 
 
 def _get_memory_bytes(task: Task) -> int:
