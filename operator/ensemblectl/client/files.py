@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
@@ -10,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.file_values import spell_name
 
 
 @runtime_checkable
@@ -26,6 +28,23 @@ class ListedFile(Protocol):
 
     def read(self) -> bytes:
         """Return the content."""
+
+
+@dataclass(frozen=True)
+class StoredFile:
+    """A `ListedFile` from a samples file."""
+
+    name: str
+    content: bytes
+
+    @property
+    def size(self) -> int:
+        """Its size in bytes."""
+        return len(self.content)
+
+    def read(self) -> bytes:
+        """Return the content."""
+        return self.content
 
 
 FileValue = bytes | Path | ListedFile
@@ -64,6 +83,11 @@ def measure_file(file: FileValue) -> int:
     if isinstance(file, Path):
         return file.stat().st_size if file.is_file() else 0
     return file.size
+
+
+def get_upload_name(file: FileValue) -> str:
+    """Return the name under which a server gets a file, without its folders. Bare content has none."""
+    return "" if isinstance(file, bytes) else spell_name(file.name.rpartition("/")[2])
 
 
 def name_file(file: FileValue, row: int) -> str:

@@ -27,6 +27,7 @@ from ensemblectl.client.connection import Connection, connect, run_concurrently
 from ensemblectl.client.files import (
     FileValue,
     ListedFile,
+    get_upload_name,
     holds_files,
     measure_file,
     name_file,
@@ -257,8 +258,10 @@ def encode_request(
     for tensor in server.inputs:
         datatype, shape, encoded = _encode_input(tensor, arrays[tensor.name][rows])
         buffers += encoded
-        size = {"binary_data_size": sum(map(len, encoded))}
-        described.append({"name": tensor.name, "datatype": datatype.value, "shape": shape, "parameters": size})
+        details: dict[str, object] = {"binary_data_size": sum(map(len, encoded))}
+        if _is_sent_as_files(tensor, arrays[tensor.name][rows]):
+            details["filename"] = list(map(get_upload_name, arrays[tensor.name][rows]))
+        described.append({"name": tensor.name, "datatype": datatype.value, "shape": shape, "parameters": details})
     document: dict[str, Any] = {"parameters": {"binary_data_output": True, **parameters}, "inputs": described}
     if outputs:
         document["outputs"] = [{"name": name} for name in outputs]

@@ -23,9 +23,10 @@ from ensemble_runtime.config.transforms.spec import list_varying_keys
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.migrations.results import migrate_ensemble_digest
 from ensemble_runtime.migrations.saved_folders import find_saved_samples
+from ensemble_runtime.tables.file_values import NAME_SUFFIX
 from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, decode_texts, pair_results
 from ensemble_runtime.verification.digests import hash_ensemble
-from ensemblectl.client.files import to_object_array
+from ensemblectl.client.files import StoredFile, to_object_array
 from ensemblectl.client.inference import predict
 from ensemblectl.client.server import read_speedups
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError
@@ -166,7 +167,9 @@ def _to_client_inputs(request: StoredRequest, spec: EnsembleSpec) -> Arrays:
     for tensor in spec.request_signature.inputs:
         values = request.inputs[tensor.name]
         if tensor.is_file:
-            inputs[tensor.name] = to_object_array(file.tobytes() for file in values)
+            names = request.inputs.get(tensor.name + NAME_SUFFIX, [b""] * len(values))
+            files = [StoredFile(name.decode(), file.tobytes()) for name, file in zip(names, values, strict=True)]
+            inputs[tensor.name] = to_object_array(files)
         else:
             inputs[tensor.name] = decode_texts(values)
     return inputs

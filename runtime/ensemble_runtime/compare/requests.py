@@ -33,7 +33,7 @@ class RowBatch:
 
 @dataclass(frozen=True, slots=True)
 class StoredRequest:
-    """The inputs of one request and its results, with a batch axis. A file is uint8."""
+    """The inputs of one request and its results, with a batch axis. A file is uint8, beside its name."""
 
     inputs: Tensors
     results: Tensors

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from ensemble_runtime.config.transforms.functions import LIST_KEY
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.row_order import check_row_order
+from ensemble_runtime.tables.file_values import map_paths
 
 TEXT_KEY = "text"
 """The key of each string, if `data` is a list of strings."""
@@ -97,10 +99,13 @@ def call_with_file(function: Callable[..., Any], form: str, records: Any, **keyw
 
 def call_with_file_names(function: Callable[..., Any], keys: tuple[str, ...], records: Any, **keywords: Any) -> Any:
     """Call a project's function with the names of some files as strings, because `data` has them so."""
+    spell_paths = partial(map_paths, convert=str)
 
     def convert(record: Any) -> Any:
-        return {key: str(value) if key in keys else value for key, value in record.items()}
+        return {key: spell_paths(value) if key in keys else value for key, value in record.items()}
 
     if hasattr(records, "assign"):
-        return function(records.assign(**{key: records[key].map(str) for key in keys}), **keywords)
+        return function(
+            records.assign(**{key: records[key].map(spell_paths) for key in keys if key in records}), **keywords
+        )
     return function(list(map(convert, records)) if isinstance(records, list) else convert(records), **keywords)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from ensemble_runtime.tables.file_values import map_paths
 from ensemble_runtime.tables.json_values import JsonValueError, dump_json
 from ensemble_runtime.transforms.records import HttpStatusError
 
@@ -45,6 +46,7 @@ def _is_error_status(status: Any) -> bool:
 def _spell_message(message: Any) -> str:
     if isinstance(message, Mapping) and message.keys() == {"error"}:  # the response has that key itself
         message = message["error"]
+    message = map_paths(message, str)  # an error names a file, and does not return it
     try:
         text = message if isinstance(message, str) else dump_json(message)
     except JsonValueError:

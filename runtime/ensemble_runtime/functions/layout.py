@@ -75,7 +75,7 @@ class Leaf(_Stored):
     dtype: str = ""
     columns: tuple[Column, ...] = ()
     suffix: str = ""
-    """For a path: the suffix of the temporary file."""
+    """For a path: the commonest suffix in the sample."""
     matrix: Matrix | None = Field(None, exclude_if=not_)
 
     @property
@@ -127,6 +127,17 @@ class Record(_Stored):
     """Whether a record's null is None unless `data` had another one under its key. Otherwise only the samples show."""
 
     _migrate = model_validator(mode="before")(drop_old_record_fields)
+
+    @property
+    def file_columns(self) -> list[Column]:
+        """The columns with files that are optional or nested, and so travel as JSON."""
+        return [column for column in self.columns if column.has_files]
+
+    @property
+    def path_keys(self) -> list[str | int]:
+        """The keys under which the functions get temporary files."""
+        leaf_keys = [leaf.tensor for leaf in self.leaves if leaf.form is Form.PATH]
+        return [*leaf_keys, *(column.name for column in self.file_columns)]
 
 
 class Call(_Stored):

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
-import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Sequence
-from pathlib import Path
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -17,8 +14,10 @@ from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.member import concatenate, select_rows
 from ensemble_runtime.functions.row_order import PermutedRowsError
 from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.functions.uploads import TemporaryFiles
 from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.tables.blocks import decode_frame
+from ensemble_runtime.tables.file_values import NAME_SUFFIX, TYPE_SUFFIX, FileContent
 from ensemble_runtime.tables.frames import decode_values, group_rows
 from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, TransformError, take_row
@@ -52,23 +51,6 @@ class RecordArguments(ABC):
         return None
 
 
-class TemporaryFiles:
-    """Files with paths of this class's choosing. They are deleted by `close`, or with this object."""
-
-    def __init__(self) -> None:
-        self._paths: dict[Hashable, Path] = {}
-        self.close = weakref.finalize(self, _delete_files, self._paths)
-
-    def provide(self, key: Hashable, content: bytes | memoryview, suffix: str) -> Path:
-        """Return the file with a key, which is written on the first call."""
-        if key not in self._paths:
-            descriptor, name = tempfile.mkstemp(suffix, "ensembles-item-")
-            self._paths[key] = Path(name)
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(content)
-        return self._paths[key]
-
-
 class Items(RecordArguments):
     """Some records that have arrived as tensors."""
 
@@ -77,12 +59,15 @@ class Items(RecordArguments):
         self._layout = layout
         self.tensors = tensors
         self.count = len(next(iter(tensors.values())))
-        self._files: TemporaryFiles | None = None
+        self._files: dict[int, TemporaryFiles] = defaultdict(TemporaryFiles)
+        """By row."""
         self._frame: Any = None
 
     def make_record(self, *, is_last: bool = False) -> dict[Any, Any]:
         """Return the first item as a record."""
         values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self._layout.columns}
+        for column in self._layout.file_columns:
+            values[column.name] = self._files[0].provide(column.name, values[column.name])
         values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
         record = {name: values[name] for name in self._layout.names}
         for name in self._layout.omitted:
@@ -96,14 +81,17 @@ class Items(RecordArguments):
 
     def close(self) -> None:
         """See `RecordArguments.close`."""
-        if self._files is not None:
-            self._files.close()
+        for files in self._files.values():
+            files.close()
 
     def make_frame(self) -> Any:
         """Return the items as a DataFrame with the sample's dtypes."""
         if self._frame is not None:
             return self._frame.copy()
         frame = decode_frame(self._layout.columns, self.tensors)
+        for column in self._layout.file_columns:
+            cells = [self._files[row].provide(column.name, cell) for row, cell in enumerate(frame[column.name])]
+            frame[column.name] = np.fromiter(cells, object)
         for leaf in self._layout.leaves:
             frame[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
         names = list(self._layout.names)
@@ -115,15 +103,24 @@ class Items(RecordArguments):
         self._frame = frame
         return frame.copy()
 
+    def drop_files(self) -> dict[str, Array]:
+        """Return the tensors of all columns and arrays."""
+        names = [column.tensor for column in self._layout.columns]
+        names += [leaf.tensor for leaf in self._layout.leaves if leaf.dtype]
+        return {name: self.tensors[name] for name in names}
+
     def _decode_leaf(self, leaf: Leaf, row: int) -> Any:
         item = take_row({leaf.tensor: self.tensors[leaf.tensor]}, row)
         if leaf.form is Form.BYTES:
             return item[leaf.tensor].tobytes()
         if leaf.form is not Form.PATH:
             return decode_leaf(leaf, item)
-        if self._files is None:
-            self._files = TemporaryFiles()
-        return self._files.provide((leaf.tensor, row), item[leaf.tensor].data, leaf.suffix)
+        name = self._read_label(leaf.tensor + NAME_SUFFIX, row)
+        media_type = self._read_label(leaf.tensor + TYPE_SUFFIX, row)
+        return self._files[row].provide(leaf.tensor, FileContent(item[leaf.tensor].data, name, media_type, leaf.suffix))
+
+    def _read_label(self, tensor: str, row: int) -> str:
+        return bytes(self.tensors[tensor][row]).decode() if tensor in self.tensors else ""
 
 
 _GroupFunction = Callable[[Items, Tensors], dict[str, Array]]
@@ -163,19 +160,14 @@ class RecordBatch:
 
 
 def join_tensors(records: Sequence[Items]) -> Tensors:
-    """Return the inputs of several records as one batch."""
-    return concatenate([dict(record.tensors) for record in records])
+    """Return the inputs of several records as one batch, without their files, which differ in size."""
+    return concatenate([record.drop_files() for record in records])
 
 
 def is_null(value: Any) -> bool:
     """Return whether a value is None, NaN, or one of the missing values of pandas."""
     is_nan = isinstance(value, float) and value != value
     return is_nan or type(value).__name__ in ("NoneType", "NAType", "NaTType")
-
-
-def _delete_files(paths: dict[Hashable, Path]) -> None:
-    for path in paths.values():
-        path.unlink(missing_ok=True)
 
 
 def select_arguments(frame: Any, names: Sequence[str | int]) -> Any:

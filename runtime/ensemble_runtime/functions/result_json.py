@@ -1,9 +1,10 @@
-"""Writes the result of a function as JSON, as it was returned. Pure."""
+"""Writes the result of a function as JSON, as it was returned. A `Path` stands for its file."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -55,6 +56,8 @@ class ResultDumper:
             return float(value)
         if isinstance(value, Decimal):
             return orjson.Fragment(str(dump_json(value)))
+        if isinstance(value, Path) and value.is_file():
+            self._reserve(value.stat().st_size * 4 // 3)  # in base64
         if isinstance(value, Mapping):
             return dict(value)
         if isinstance(value, tuple | range):
@@ -76,7 +79,7 @@ class ResultDumper:
             raise self._describe_excess()
 
     def _describe_excess(self) -> ResultTooLargeError:
-        return ResultTooLargeError(f"expected at most {self._max_bytes >> 20} MiB of JSON; return less, or a file")
+        return ResultTooLargeError(f"expected at most {self._max_bytes >> 20} MiB of JSON; return less")
 
 
 def _has_plain_numbers(value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Converts the result of a combine function into the outputs of a request. Pure.
+"""Converts the result of a combine function into the outputs of a request.
 
 A named result is a tensor, or else JSON. If the names themselves vary, the only output is the whole result as JSON.
 """

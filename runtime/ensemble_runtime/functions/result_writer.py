@@ -1,4 +1,4 @@
-"""Turns the result of the last function into JSON, or into the output tensors for a client that needs those. Pure."""
+"""Turns the result of the last function into JSON, or into the output tensors for a client that needs those."""
 
 from __future__ import annotations
 

@@ -90,7 +90,9 @@ def _list_values(column: Column, records: Sequence[SentRecord]) -> list[Any]:
 
 def _can_hold(column: Column, values: list[Any]) -> bool:
     """Return whether a column's dtype changes none of these values, other than to a type that JSON lacks."""
-    if column.value_type is not None or column.type not in JSON_TYPES:
+    if column.value_type is not None:
+        return not column.has_files  # only the record itself can write its files
+    if column.type not in JSON_TYPES:
         return True
     types = set(map(type, values)) - {type(None)}
     if not types <= JSON_TYPES[column.type]:

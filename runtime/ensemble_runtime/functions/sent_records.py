@@ -18,14 +18,15 @@ from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.layout import Form, Leaf, Record
-from ensemble_runtime.functions.records import Items, RecordArguments, TemporaryFiles
+from ensemble_runtime.functions.records import Items, RecordArguments
+from ensemble_runtime.functions.uploads import TemporaryFiles
 from ensemble_runtime.functions.values import decode_leaf
 from ensemble_runtime.tables.column_values import spell_value
 from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.tables.frame_columns import Column
 from ensemble_runtime.tables.frames import decode_values, get_null
-from ensemble_runtime.tables.json_values import BASE64_KEY
-from ensemble_runtime.tables.sent_records import Params, decode_file, pack_record, unpack_record, view_record
+from ensemble_runtime.tables.json_values import BASE64_KEY, decode_file
+from ensemble_runtime.tables.sent_records import Params, pack_record, unpack_record, view_record
 from ensemble_runtime.tables.value_types import restore_value
 from ensemble_runtime.transforms.base import Array, InvalidItemError, add_batch_axis
 from ensemble_runtime.transforms.checks import has_shape
@@ -51,6 +52,7 @@ class RecordReader:
         self.specs = {spec.name: spec for spec in specs}
         self.columns = {str(column.name): column for column in layout.columns}
         self.files = [leaf for leaf in layout.leaves if leaf.form in _FILE_FORMS]
+        self.path_keys = layout.path_keys
         self.integer_keys = {str(name): name for name in layout.names if isinstance(name, int)}
         """The keys that the sample had as integers, which JSON spells."""
         self._optional_keys = [key for key in optional_keys if key not in layout.omitted]
@@ -73,7 +75,7 @@ class RecordReader:
         return SentRecord(self, values, params)
 
     def restore(self, record: dict[Any, Any]) -> dict[Any, Any]:
-        """Convert the values of a record in place, and return it. A file becomes its bytes.
+        """Convert the values of a record in place, and return it. A path is still a `FileContent`.
 
         Raises:
             ValueError: A value cannot become the type of its place.
@@ -102,17 +104,11 @@ class SentRecord(RecordArguments):
         # A pickle is far faster than `copy.deepcopy`.
         values = unpack_record(pack_record(self.values))[0] if needs_copy else self.values.copy()
         record = self.reader.restore(values)
-        for leaf in self.reader.files:
-            if leaf.tensor in record:
-                record[leaf.tensor] = self._provide_file(leaf, record[leaf.tensor])
+        for key in self.reader.path_keys:
+            if key in record:
+                self._files = self._files or TemporaryFiles()
+                record[key] = self._files.provide(key, record[key])
         return record
-
-    def _provide_file(self, leaf: Leaf, content: bytes | None) -> Any:
-        if leaf.form is not Form.PATH or content is None:
-            return content
-        if self._files is None:
-            self._files = TemporaryFiles()
-        return self._files.provide(leaf.tensor, content, leaf.suffix)
 
     def close(self) -> None:
         """See `RecordArguments.close`."""
@@ -204,7 +200,8 @@ def _restore_leaf(leaf: Leaf, spec: ItemSpec, value: Any) -> Any:
     if value is None:
         return None
     if leaf.form in _FILE_FORMS:
-        return decode_file(leaf.tensor, value)
+        file = decode_file(leaf.tensor, value, leaf.suffix)
+        return file if leaf.form is Form.PATH else file.content
     return decode_leaf(leaf, {leaf.tensor: _to_tensor(spec, value)})
 
 

@@ -167,7 +167,7 @@ class BatchedFunctions(SeparateFunctions, BatchTransform[FunctionsOptions]):
     def preprocess(self, inputs: Tensors) -> Tensors:
         record = self.layout.record
         batch = RecordBatch(record, inputs)
-        is_small = not record.leaves and count_rows(inputs) <= _MAX_KEPT_RECORDS
+        is_small = not record.leaves and not record.path_keys and count_rows(inputs) <= _MAX_KEPT_RECORDS
         if is_small and self._last_function is not None:
             self._recent.append(batch)
         try:

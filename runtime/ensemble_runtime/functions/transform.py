@@ -118,6 +118,10 @@ def _make_frame(layout: Record, records: Sequence[RecordArguments]) -> Any:
         return build_frame(cast(Sequence[SentRecord], records))
     if len(records) == 1:
         return first.make_frame()
+    if layout.file_columns or not all(leaf.dtype for leaf in layout.leaves):  # each record owns its files
+        import pandas
+
+        return pandas.concat([cast(Items, record).make_frame() for record in records], ignore_index=True)
     return Items(layout, join_tensors(cast(Sequence[Items], records))).make_frame()
 
 

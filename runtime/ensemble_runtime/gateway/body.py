@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES, BufferedRequest, LargeBodyBuffer, view_body
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
+from ensemble_runtime.gateway.protocol.file_labels import NO_LABEL, FileLabel
 from ensemble_runtime.gateway.protocol.images import find_image_layout, is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, MAX_METADATA_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.layouts import BodyFormat
@@ -163,7 +164,17 @@ class BodyReader:
 class BodyBuffer:
     """A body that is parsed as a whole: JSON, an image, or raw bytes. It counts against the memory budget."""
 
-    __slots__ = ("_commas", "_data", "_format", "_freed_bytes", "_json_bytes", "_length", "_query", "_service")
+    __slots__ = (
+        "_commas",
+        "_data",
+        "_format",
+        "_freed_bytes",
+        "_json_bytes",
+        "_label",
+        "_length",
+        "_query",
+        "_service",
+    )
 
     def __init__(
         self,
@@ -172,12 +183,14 @@ class BodyBuffer:
         json_bytes: int | None,
         query: Mapping[str, str] | None,
         body_format: BodyFormat,
+        label: FileLabel = NO_LABEL,
     ) -> None:
         """See `InferenceCall` for the arguments."""
         self._service = service
         self._length = length
         self._json_bytes = json_bytes
         self._query = query
+        self._label = label
         self._format = body_format
         self._data: bytearray | LargeBodyBuffer = bytearray()
         self._commas = 0
@@ -320,10 +333,13 @@ class BodyBuffer:
         parse_file = self._service.parse_file
         assert parse_file is not None
         if self._json_bytes == 0:
-            return self._service.parser.parse_raw(size)
-        if self._json_bytes is None and not self._is_json(start):
-            return parse_file(size, self._query or {}, self._format is not _V2)
-        return None
+            request = self._service.parser.parse_raw(size)
+        elif self._json_bytes is None and not self._is_json(start):
+            request = parse_file(size, self._query or {}, self._format is not _V2)
+        else:
+            return None
+        request.file_labels = {self._service.inputs[0].name: [self._label]}
+        return request
 
     def _parse_raw(self, body: memoryview) -> InferRequest:
         try:

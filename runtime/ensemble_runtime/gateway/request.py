@@ -24,6 +24,7 @@ from ensemble_runtime.gateway.errors import (
     too_many_requests,
     unavailable,
 )
+from ensemble_runtime.gateway.protocol.file_labels import NO_LABEL, FileLabel
 from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.row_ids import REQUEST_ID_HEADER
@@ -139,6 +140,7 @@ class InferenceCall:
         headers: Mapping[str, str] | None = None,
         query: Mapping[str, str] | None = None,
         body_format: BodyFormat = BodyFormat.V2,
+        label: FileLabel = NO_LABEL,
     ) -> None:
         """Start a request.
 
@@ -150,6 +152,7 @@ class InferenceCall:
             headers: Those of `REQUEST_HEADERS` that the request has, if any.
             query: The URL's query parameters, which only apply to a body that is a file.
             body_format: How the body is read.
+            label: The name and the media type of a body that is a file.
         """
         self._service = service
         # These two belong to one version, whereas the service may switch to another.
@@ -161,7 +164,7 @@ class InferenceCall:
             self._buffer = None
         else:
             self._phase = _DETECTING_FORMAT
-            self._buffer = BodyBuffer(service, length, json_bytes, query, body_format)
+            self._buffer = BodyBuffer(service, length, json_bytes, query, body_format, label)
         self._request: InferRequest | None = None
         self._template: ResponseTemplate | None = None
         self._error: RequestError | None = None

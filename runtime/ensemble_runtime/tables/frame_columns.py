@@ -52,6 +52,11 @@ class FrameColumn(BaseModel):
         return _NULL_TEXT_ELEMENT if self.type is ColumnType.TEXT else b""
 
     @property
+    def has_files(self) -> bool:
+        """Whether its values are optional files, or hold some."""
+        return self.value_type is not None and self.value_type.has_files
+
+    @property
     def has_varying_dtype(self) -> bool:
         """Whether some values change the dtype of the whole column: a null, a UTC offset or a new category."""
         if not self.dtype:

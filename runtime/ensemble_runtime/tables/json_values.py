@@ -1,11 +1,13 @@
-"""Converts between Python values and the JSON texts of a tensor with `encoding: JSON`. Pure.
+"""Converts between Python values and the JSON texts of a tensor with `encoding: JSON`.
 
 Such a tensor carries what no datatype holds: nested values, and scalars such as a `Decimal`. The text has no type
 tags, so it is what a client would write by hand. `value_types` restores the Python types of a record.
+A `Path` stands for its file, so writing one reads that file.
 """
 
 from __future__ import annotations
 
+import binascii
 import dataclasses
 import json
 import math
@@ -15,16 +17,22 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
 import numpy as np
 import orjson
 
+from ensemble_runtime.tables.file_values import FileContent, read_path
+
 MAX_DEPTH = 32
 """The limit on the levels of arrays and objects in one value."""
 BASE64_KEY = "b64"
 """The key of an object that stands for binary data."""
+NAME_KEY = "name"
+"""The key beside it that holds the name of a file."""
+A_FILE = f'a file as {{"{BASE64_KEY}": TEXT, "{NAME_KEY}": NAME}}'
 
 JsonPath = tuple[str | int, ...]
 
@@ -106,6 +114,8 @@ def spell_key(key: Any) -> str:
     """Return the key of a mapping as that of a JSON object."""
     if isinstance(key, str):
         return key
+    if isinstance(key, Path):
+        return key.name
     text = dump_json(key)
     return str(json.loads(text) if text.startswith('"') else text)
 
@@ -128,9 +138,30 @@ def simplify_value(value: Any) -> Any:
         return [value.left, value.right]
     if isinstance(value, bytes):
         return {BASE64_KEY: b64encode(value).decode()}
+    if isinstance(value, Path | FileContent):
+        return _encode_file(value)
     if isinstance(value, np.floating):
         return float(value)
     return value.value if isinstance(value, Enum) else _simplify_container(value)
+
+
+def _encode_file(file: Path | FileContent) -> dict[str, str]:
+    try:
+        file = read_path(file) if isinstance(file, Path) else file
+    except ValueError as error:
+        raise JsonValueError(str(error)) from None
+    return {BASE64_KEY: b64encode(file.content).decode(), NAME_KEY: file.name}
+
+
+def decode_file(key: str, value: Any, sample_suffix: str = "") -> FileContent:
+    """Return the file in a parsed object or in a base64 string, or raise a `ValueError`."""
+    fields = value if isinstance(value, dict) else {BASE64_KEY: value}
+    text = fields.get(BASE64_KEY)
+    name = fields.get(NAME_KEY) or ""
+    if isinstance(text, str) and isinstance(name, str):
+        with suppress(ValueError):
+            return FileContent(binascii.a2b_base64(text, strict_mode=True), name, sample_suffix=sample_suffix)
+    raise ValueError(f"{key}: expected {A_FILE}")
 
 
 def _simplify_numpy_time(value: Any) -> str | None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import binascii
 import math
 import pickle
 from collections.abc import Container, Mapping
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -14,7 +12,7 @@ import numpy as np
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.tables.column_values import Array, spell_value
-from ensemble_runtime.tables.json_values import BASE64_KEY, dump_json
+from ensemble_runtime.tables.json_values import dump_json
 from ensemble_runtime.tables.parsing import parse_number
 
 _BOOLEANS = {"false": 0, "true": 1}
@@ -33,15 +31,6 @@ def unpack_record(packed: bytes) -> tuple[dict[Any, Any], Params]:
     """Return a new copy of the arguments of `pack_record`."""
     record, params = pickle.loads(packed)  # noqa: S301  # the runtime has written it, and never a client
     return record, params
-
-
-def decode_file(key: str, value: Any) -> bytes:
-    """Return the content of a file in a record, or raise a `ValueError`."""
-    text = value.get(BASE64_KEY) if isinstance(value, dict) else value
-    if isinstance(text, str):
-        with suppress(ValueError):
-            return binascii.a2b_base64(text, strict_mode=True)
-    raise ValueError(f'{key}: expected a file as {{"{BASE64_KEY}": TEXT}}')
 
 
 def parse_number_text(value: Any) -> Any:

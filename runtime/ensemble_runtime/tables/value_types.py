@@ -1,7 +1,8 @@
 """Restores the Python types that a column of JSON values had in the sample. Pure.
 
 A `ValueType` is not a schema: other keys, lengths, nulls and scalars pass as JSON has them. Only the classes that are
-named here are ever constructed, and a request cannot choose among them.
+named here are ever constructed, and a request cannot choose among them. A place with files is strict, because
+the function would open a string there as a path on the server.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict
 
 from ensemble_runtime.tables.column_values import NULL_TEXT, spell_value
-from ensemble_runtime.tables.json_values import BASE64_KEY, MAX_DEPTH
+from ensemble_runtime.tables.json_values import A_FILE, BASE64_KEY, MAX_DEPTH, decode_file
 
 Null = Literal["None", "NaN", "NA", "NaT"]
 
 SEQUENCE_KINDS = ("list", "tuple", "set", "frozenset", "ndarray", "Interval")
+FILE_KIND = "Path"
+"""Its values are restored as `FileContent`, which `functions.uploads` then writes."""
 _PANDAS_KINDS = ("Timestamp", "Timedelta", "Period", "Interval")
 _MAX_DECIMAL_DIGITS = 1000
 """Also the limit of the exponent: converting 1e999999999 to an integer would take hours."""
@@ -43,7 +46,7 @@ class ValueType(BaseModel):
     kind: str = ""
     """The name of their class, or `numpy` for its scalars. It is empty if they have several of JSON's types."""
     detail: str = ""
-    """The dtype, the time zone, the frequency of a Period, or the closed side of an Interval."""
+    """The dtype, the time zone, the frequency of a Period, the closed side of an Interval, or a file's suffix."""
     null: Null = "None"
     keeps_nan: bool = False
     """Whether NaN is a value besides `null`."""
@@ -65,6 +68,11 @@ class ValueType(BaseModel):
     def has_decimals(self) -> bool:
         """Whether some number must keep all its digits."""
         return any(part.kind == "Decimal" for part in self.list_parts())
+
+    @cached_property
+    def has_files(self) -> bool:
+        """Whether it or some value within it is a file."""
+        return any(part.kind == FILE_KIND for part in self.list_parts())
 
     @property
     def is_json(self) -> bool:
@@ -144,8 +152,7 @@ def _restore(value: Any, value_type: ValueType, place: str, levels: int) -> Any:
         return resolve_null(value_type.null)
     if is_nan and kind != "numpy":
         return value
-    if kind in SEQUENCE_KINDS and kind != "list" and not isinstance(value, list):
-        raise _describe_mismatch(place, value, "an array")
+    _check_container(place, value, value_type)
 
     if isinstance(value, dict | list):
         value = _restore_children(value, value_type, place, levels)
@@ -158,6 +165,18 @@ def _restore(value: Any, value_type: ValueType, place: str, levels: int) -> Any:
         return build(value, value_type)
     except (ValueError, TypeError, LookupError, ArithmeticError):
         raise _describe_mismatch(place, value, expected) from None
+
+
+def _check_container(place: str, value: Any, value_type: ValueType) -> None:
+    kind = value_type.kind
+    if kind in SEQUENCE_KINDS and kind != "list" and not isinstance(value, list):
+        raise _describe_mismatch(place, value, "an array")
+    if not value_type.has_files or kind == FILE_KIND:
+        return
+    # A loop over an object, in place of an array of files, would get the client's keys as its paths.
+    container, expected = (dict, "an object") if kind == "dict" else (list, "an array")
+    if not isinstance(value, container):
+        raise _describe_mismatch(place, value, f"{expected} with {A_FILE}")
 
 
 def _restore_children(value: Any, value_type: ValueType, place: str, levels: int) -> Any:
@@ -239,6 +258,14 @@ def _to_numpy(value: Any, value_type: ValueType) -> Any:
     return (values if is_changed else cast)[()]
 
 
+def _to_file(value: Any, value_type: ValueType) -> Any:
+    if value == "":  # it stands for no file, and names none
+        return value
+    if not isinstance(value, dict):
+        raise TypeError(value)
+    return decode_file("", value, value_type.detail)
+
+
 def _to_period(value: Any, value_type: ValueType) -> Any:
     return import_module("pandas").Period(str(value), value_type.detail)
 
@@ -263,6 +290,7 @@ _BUILDERS: dict[str, tuple[Callable[[Any, ValueType], Any], str]] = {
     "Interval": (_to_interval, "[left, right]"),
     "UUID": (lambda value, _: UUID(str(value)), "a UUID"),
     "bytes": (lambda value, _: b64decode(value[BASE64_KEY], validate=True), f'{{"{BASE64_KEY}": TEXT}}'),
+    FILE_KIND: (_to_file, A_FILE),
     "tuple": (lambda value, _: tuple(value), "an array"),
     "set": (lambda value, _: set(value), "an array of scalars"),
     "frozenset": (lambda value, _: frozenset(value), "an array of scalars"),

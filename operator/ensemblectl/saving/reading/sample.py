@@ -23,6 +23,7 @@ from ensemble_runtime.functions.result_values import to_tensor
 from ensemble_runtime.functions.structures import find_form, to_array
 from ensemble_runtime.tables.blocks import encode_frame
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS
+from ensemble_runtime.tables.file_values import NAME_SUFFIX, map_paths, spell_name
 from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
 from ensemble_runtime.tables.json_values import dump_json, list_json_leaves
 from ensemble_runtime.tables.value_types import Null
@@ -38,7 +39,7 @@ from ensemblectl.saving.reading.columns import (
     to_typed_column,
 )
 from ensemblectl.saving.reading.records.examples import make_json_example
-from ensemblectl.saving.reading.records.value_types import identify_null
+from ensemblectl.saving.reading.records.value_types import find_common_suffix, identify_null
 
 UNLIMITED = 2**24
 """The largest length of a text or of an axis that a manifest can declare. `serving.maxBodyMib` is then the limit."""
@@ -168,7 +169,7 @@ def _is_leaf(values: Sequence[Any], dtype: Any, needs_tensors: bool) -> bool:
     """Return whether a column holds files or tensors. Any other container travels as JSON."""
     forms = set(map(_find_leaf_form, values))
     is_arrow = isinstance(dtype, pandas.ArrowDtype) and not needs_tensors
-    if is_arrow or forms == {None, Form.BYTES}:
+    if is_arrow or forms in ({None, Form.BYTES}, {None, Form.PATH}):
         return False
     if not forms <= {None, Form.LIST, Form.ARRAY}:
         return True
@@ -265,28 +266,21 @@ def _describe_leaf(name: object, values: Sequence[Any]) -> Leaf:
         raise SaveError(f"{place}: expected a pathlib.Path in every record, or a NumPy array in every record")
     assert form is not None
     if form is Form.PATH:
-        missing = [path for path in values if not Path(path).is_file()]
-        if missing:
-            raise SaveError(f"{place}: {missing[0]} is not a file")
-        ((suffix, _),) = Counter(map(_get_suffix, values)).most_common(1)
-        return Leaf(form=form, tensor=name, suffix=suffix)
+        return Leaf(form=form, tensor=name, suffix=find_common_suffix(place, values))
     if form is Form.BYTES:
         return Leaf(form=form, tensor=name)
     _, dtype = find_datatype(place, list(map(to_array, values)))
     return Leaf(form=form, tensor=name, dtype=dtype)
 
 
-def _get_suffix(path: PurePath) -> str:
-    """Return the suffix by which a library recognizes the format, such as .jpg or .nii.gz."""
-    return "".join(path.suffixes[-2:]) if path.suffix == ".gz" else path.suffix
-
-
 def _reject_paths_as_texts(column: Column, values: Sequence[Any]) -> None:
     """A function that opened such a text would let a client read the server's files."""
     texts_by_keys: dict[tuple[str, ...], list[str]] = {}
-    parsed = list(values) if column.value_type is None else [json.loads(dump_json(value)) for value in values]
+    parsed = list(values)
+    if column.value_type is not None:
+        parsed = [json.loads(dump_json(map_paths(value, lambda _: None))) for value in values]
     for path, value in list_json_leaves(parsed):
-        if isinstance(value, str):
+        if isinstance(value, str) and value:
             texts_by_keys.setdefault(tuple(key for key in path if isinstance(key, str)), []).append(value)
     for texts in texts_by_keys.values():
         if all(map(os.path.isfile, texts)):  # `Path.is_file` raises for a name that is too long
@@ -331,7 +325,8 @@ def _declare_tables(layout: Record, samples: Sequence[Sample]) -> list[ItemSpec]
         fields = declare_table(columns[0].tensor, typed, UNLIMITED) | declare_infinity(arrays)
         if columns[0].value_type is not None:
             examples = tuple(make_json_example(column.value_type) for column in columns)
-            fields |= {"encoding": "JSON", "maxBytes": _MAX_JSON_BYTES, "examples": examples, "publicExamples": True}
+            limit = UNLIMITED if layout.file_columns else _MAX_JSON_BYTES
+            fields |= {"encoding": "JSON", "maxBytes": limit, "examples": examples, "publicExamples": True}
         if index > 0 and not layout.leaves:  # the first input takes the remaining positions
             fields["positions"] = tuple(layout.names.index(column.name) for column in columns)
         specs.append(ItemSpec(**fields))
@@ -367,6 +362,7 @@ def encode_sample(layout: Record, sample: Sample) -> dict[str, Array]:
     for leaf in layout.leaves:
         values = [record[leaf.tensor] for record in sample.records]
         if leaf.form is Form.PATH:
+            tensors[leaf.tensor + NAME_SUFFIX] = np.array([spell_name(path.name) for path in values], object)
             values = [Path(path).read_bytes() for path in values]
         arrays = [
             to_array(value).astype(leaf.dtype) if leaf.dtype else np.frombuffer(value, np.uint8) for value in values

@@ -64,6 +64,7 @@ class Item:
     """Its part of each `ItemLease.input`."""
     record: bytes | None = None
     """Its part of `ItemLease.records`."""
+    file_labels: Tensors | None = None
 
     @property
     def sizes(self) -> list[int]:
@@ -103,6 +104,8 @@ class ItemLease:
         self.keeps_records = False
         self.records: Sequence[bytes] = ()
         """With `keeps_records`, and for a long request: the result of `pack_record` for each record of its body."""
+        self.file_labels: Sequence[Tensors] = ()
+        """For saved functions: the names and the media types of each item's files; see `tables.file_values`."""
         self.writes_json = False
         self.texts: dict[int, Sequence[bytes]] = {}
         """With `writes_json`: the JSON of the results of each task, by the index of its first item."""
@@ -170,17 +173,22 @@ class ItemLease:
             else:
                 size = len(data) // self.rows
                 inputs.append(data[index * size : (index + 1) * size])
-        return Item(tuple(self.shapes), inputs, self.records[index] if self.records else None)
+        labels = self.file_labels[index] if self.file_labels else None
+        return Item(tuple(self.shapes), inputs, self.records[index] if self.records else None, labels)
 
     def write_items(self, items: Sequence[Item]) -> None:
         """Fill the inputs with items of other leases."""
         self.records = [item.record for item in items if item.record is not None]
+        if any(item.file_labels for item in items):
+            self.file_labels = [item.file_labels or {} for item in items]
         for index, data in enumerate(self._inputs):
             np.concatenate([item.inputs[index] for item in items], out=data)
 
     def list_task_inputs(self) -> list[Tensors]:
         """Return views of the inputs: for each item, or with a batch axis for each slice of `task_items`."""
         tasks = self._split_inputs()
+        for item, labels in enumerate(self.file_labels):
+            tasks[item] = {**tasks[item], **labels}
         for name, shapes in self._item_shapes.items():
             for item, shape in enumerate(shapes):
                 corner: Any = (..., *map(slice, shape))

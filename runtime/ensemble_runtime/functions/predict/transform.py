@@ -32,6 +32,7 @@ from ensemble_runtime.functions.signatures import has_params, unwrap_function
 from ensemble_runtime.functions.splits import CallsSplit
 from ensemble_runtime.functions.structures import pad_rows
 from ensemble_runtime.functions.transform import RequestOutcome, Requests, SavedRecordFunctions, describe_failure
+from ensemble_runtime.tables.file_values import capture_files
 from ensemble_runtime.tables.frames import group_rows
 from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import (
@@ -190,8 +191,8 @@ class PredictFunction(SavedRecordFunctions):
                     raise
                 groups += [np.take(positions, rows).tolist() for rows in error.groups]
                 continue
-            if groups:  # the next call may reuse the memory of this result
-                own_values = deepcopy(own_values)
+            if groups:  # the next call may reuse the memory or the files of this result
+                own_values = deepcopy(capture_files(own_values))
             for position, value in zip(positions, own_values, strict=True):
                 values[position] = value
         return values

@@ -7,7 +7,7 @@ import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cache, partial
@@ -18,10 +18,12 @@ from typing import Any
 
 from ensemble_runtime.functions.project.index import Entry
 from ensemble_runtime.functions.signatures import follow_annotations
+from ensemble_runtime.tables.file_values import capture_files
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
 
-Guard = Callable[[], AbstractContextManager[None]]
+Guard = Callable[[], AbstractContextManager[Collection[Path] | None]]
+"""Its value holds the folders that the call has locked; see `write_lock`."""
 
 
 class EntryError(Exception):
@@ -65,11 +67,12 @@ def get_project_function() -> Callable[..., Any]:
 def call_project(argument: Any, **keywords: Any) -> Any:
     """Call the function of this process's project."""
     assert _current is not None
-    with _current.guard():
+    with _current.guard() as locked_folders:
         result = _current.function(argument, **keywords)
         if inspect.isawaitable(result):
-            return _get_event_loop(os.getpid()).run_until_complete(result)
-        return result
+            result = _get_event_loop(os.getpid()).run_until_complete(result)
+        # Once the lock is released, another worker may overwrite a returned file.
+        return capture_files(result) if locked_folders else result
 
 
 @cache

@@ -9,7 +9,7 @@ import secrets
 import site
 import sys
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -70,9 +70,9 @@ def _make_guard(index: ProjectIndex, root: Path) -> Guard:
     write_lock = WriteLock(root, is_always_held=index.rewrites_files)
 
     @contextmanager
-    def guard() -> Iterator[None]:
-        with write_lock.cover_call(), file_guard.enforce():
-            yield
+    def guard() -> Iterator[Collection[Path]]:
+        with write_lock.cover_call() as locked_folders, file_guard.enforce():
+            yield locked_folders
 
     return guard
 

@@ -11,7 +11,7 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -39,13 +39,13 @@ class WriteLock:
         sys.addaudithook(self._handle_event)
 
     @contextmanager
-    def cover_call(self) -> Iterator[None]:
-        """Release the locks that the block takes at its end."""
+    def cover_call(self) -> Iterator[Collection[Path]]:
+        """Release the locks that the block takes at its end. It gets a live view of the locked folders."""
         self._caller = os.getpid()
         try:
             if self._is_always_held:
                 self._acquire(self._root)
-            yield
+            yield self._held.keys()
         finally:
             self._caller = None
             with self._mutex:

@@ -34,6 +34,7 @@ from ensemble_runtime.gateway.http.headers import (
 from ensemble_runtime.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.gateway.protocol import metadata
 from ensemble_runtime.gateway.protocol.explain_request import DISABLED_MESSAGE
+from ensemble_runtime.gateway.protocol.file_labels import read_body_label
 from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_body_format
 from ensemble_runtime.gateway.protocol.openapi import openapi_document
@@ -375,7 +376,8 @@ class Endpoints:
         json_bytes = request.headers.getall("Inference-Header-Content-Length", ())
         size = parse_length(",".join(json_bytes).strip()) if json_bytes and body_format is BodyFormat.V2 else None
         headers = extract_request_headers(request.headers)
-        call = InferenceCall(service, length, size, request.get(CLIENT), headers, request.query, body_format)
+        label = read_body_label(request.headers, request.query)
+        call = InferenceCall(service, length, size, request.get(CLIENT), headers, request.query, body_format, label)
         try:
             result = await self._run(call, request)
         finally:

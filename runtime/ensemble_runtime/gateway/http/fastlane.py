@@ -380,6 +380,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             headers.identifiers,
             None,
             headers.body_format,
+            headers.label,
         )
         self._state = _BODY
         self._since = lane.tick

@@ -13,6 +13,7 @@ from multidict import CIMultiDictProxy
 
 from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.gateway.errors import RequestError, bad_request
+from ensemble_runtime.gateway.protocol.file_labels import NO_LABEL, FileLabel
 from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_body_format
 from ensemble_runtime.gateway.protocol.parser import ParseCache
@@ -30,7 +31,9 @@ _REQUEST_LINE = re.compile(rb"\r\n(" + _REQUEST_NAMES + rb"):([ -~\t\x80-\xff]*)
 """Matches one of `REQUEST_HEADERS`. Folded headers do not match and are left to the parser."""
 REQUEST_LINE_PREFIX = b"POST /"
 _ENCODINGS = ("gzip", "deflate")
-_FALLBACK_HEADERS = frozenset(b"transfer-encoding content-encoding expect upgrade trailer te origin".split())
+_FALLBACK_HEADERS = frozenset(
+    b"transfer-encoding content-encoding content-disposition expect upgrade trailer te origin".split()
+)
 
 
 def validate_headers(request: web.BaseRequest) -> None:
@@ -96,6 +99,7 @@ class RequestHeaders:
     identifiers: Mapping[str, str] | None = None
     """Those of `REQUEST_HEADERS` that it has: the request's ID and W3C Trace Context."""
     body_format: BodyFormat = BodyFormat.V2
+    label: FileLabel = NO_LABEL
 
 
 class HeaderParser:
@@ -139,6 +143,7 @@ class HeaderParser:
                 headers.client,
                 _merge_headers(identifiers),
                 headers.body_format,
+                headers.label,
             )
         return self._parse_uncached(raw)
 
@@ -176,6 +181,7 @@ class HeaderParser:
             encoding=negotiate_encoding(b",".join(fields.values.get(b"accept-encoding", ())).decode("latin-1")),
             client=client,
             body_format=body_format,
+            label=FileLabel(media_type=fields.get_content_type()),
         )
         self._cache.put(raw, headers)
         return headers
@@ -219,8 +225,11 @@ class _HeaderCollector:
 
     def get_body_format(self) -> BodyFormat:
         if self.url == INVOCATIONS_PATH.encode():
-            return choose_body_format((self.get_single(b"content-type") or b"").decode("latin-1"))
+            return choose_body_format(self.get_content_type())
         return BodyFormat.V1 if self.url.startswith(b"/v1/") else BodyFormat.V2
+
+    def get_content_type(self) -> str:
+        return (self.get_single(b"content-type") or b"").decode("latin-1")
 
     def get_json_bytes(self) -> int | None:
         value = self.get_single(b"inference-header-content-length")

@@ -23,7 +23,7 @@ CLIENT = web.RequestKey("client", ApiClient)
 
 _REQUEST_HEADERS = (
     "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length, traceparent, tracestate, "
-    "X-Request-Id"
+    "X-Request-Id, Content-Disposition"
 )
 _RESPONSE_HEADERS = f"Inference-Header-Content-Length, {PARAMETERS_HEADER}, Retry-After"
 _PREFLIGHT_MAX_AGE_SECONDS = 600

@@ -25,6 +25,7 @@ from ensemble_runtime.gateway.items.json_columns import JsonColumnReader
 from ensemble_runtime.gateway.items.ragged import pad_field
 from ensemble_runtime.gateway.protocol.columns import Field
 from ensemble_runtime.gateway.protocol.decoder import FieldDecoder
+from ensemble_runtime.gateway.protocol.file_labels import FILENAME_PARAMETER, read_tensor_labels
 from ensemble_runtime.gateway.protocol.parser import (
     InferRequest,
     RequestedOutput,
@@ -78,7 +79,7 @@ class ItemParser(RequestParser):
             RequestError: 400 if the ensemble has several inputs, or if a parameter is invalid.
         """
         request = self._describe_raw_file(size)
-        parameters = {name: parse_query_value(value) for name, value in query.items()}
+        parameters = {name: parse_query_value(value) for name, value in query.items() if name != FILENAME_PARAMETER}
         top_k = {"classification": parameters.pop("classification", None)}
         selected = [name for key, value in query.items() if key == "output" for name in value.split(",")]
         outputs = [
@@ -122,8 +123,10 @@ class ItemParser(RequestParser):
         request = super()._parse_inputs(document)
         arrays = dict(request.arrays)
         file_bytes = {}
+        labels = {}
         for tensor in filter(self._holds_files, document["inputs"]):
             index = self._inputs[tensor["name"]]
+            labels[tensor["name"]] = read_tensor_labels(tensor, request.rows)
             if index in arrays:
                 file_bytes[index] = arrays[index].nbytes
             elif index in request.binary:
@@ -135,6 +138,7 @@ class ItemParser(RequestParser):
         values = {attribute.name: getattr(request, attribute.name) for attribute in fields(request)}
         # Files keep their wire format in the lease, so they need no staging buffer.
         values["encoded_sizes"] = tuple(entry for entry in request.encoded_sizes if entry[0] not in file_bytes)
+        values["file_labels"] = labels
         return FileRequest(**values, file_bytes=file_bytes)
 
     def _shape(self, tensor: dict[str, Any], spec: TensorSpec, path: str) -> tuple[int, ...]:

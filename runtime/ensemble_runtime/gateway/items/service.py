@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from math import prod
 from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
 
 from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
@@ -13,11 +16,14 @@ from ensemble_runtime.gateway.items.parser import FileRequest, ItemParser
 from ensemble_runtime.gateway.items.record_parser import RecordParser
 from ensemble_runtime.gateway.items.result_encoder import ResultEncoder
 from ensemble_runtime.gateway.items.staging import StagedFiles
+from ensemble_runtime.gateway.protocol.file_labels import FileLabel
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.staging import StagedInputs, ValueCheck
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.shm.gateway_tables import GatewayTables
+from ensemble_runtime.tables.file_values import NAME_SUFFIX, TYPE_SUFFIX
+from ensemble_runtime.transforms.base import Tensors
 
 if TYPE_CHECKING:
     from ensemble_runtime.dispatch.transforms.leases import ItemLease
@@ -83,6 +89,8 @@ class ItemService(InferenceService):
         lease = pipeline.lease(request.rows, shapes, sizes)
         if request.item_shapes is not None:
             lease.set_item_shapes(request.item_shapes)
+        if request.file_labels is not None and isinstance(self.parser, RecordParser):
+            lease.file_labels = [_encode_labels(request.file_labels, item) for item in range(request.rows)]
         return lease
 
     def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
@@ -93,6 +101,15 @@ class ItemService(InferenceService):
 
     def sample_request(self, lease: Lease) -> None:
         """Do nothing. The transform dispatcher itself passes items or rows to the analysis."""
+
+
+def _encode_labels(labels: Mapping[str, Sequence[FileLabel]], item: int) -> Tensors:
+    tensors = {}
+    for input_name, own_labels in labels.items():
+        name, media_type = own_labels[item]
+        tensors[input_name + NAME_SUFFIX] = np.array(name.encode(errors="replace"), object)
+        tensors[input_name + TYPE_SUFFIX] = np.array(media_type.encode(errors="replace"), object)
+    return tensors
 
 
 def _measure_texts(request: InferRequest, index: int) -> int:

@@ -38,6 +38,7 @@ from ensemble_runtime.gateway.protocol.explain_request import (
     ExplainedOutput,
     read_explained_output,
 )
+from ensemble_runtime.gateway.protocol.file_labels import FileLabel
 from ensemble_runtime.gateway.protocol.images import PIXELS_PER_MIB, EncodedImage, read_image_header
 from ensemble_runtime.gateway.protocol.json_tensors import (
     MAX_ARRAYS,
@@ -202,6 +203,8 @@ class InferRequest:
     """Set if the response has explanations in place of the outputs."""
     item_shapes: Mapping[str, Sequence[tuple[int, ...]]] | None = None
     """For each input whose items have been padded to one shape, their own shapes."""
+    file_labels: Mapping[str, Sequence[FileLabel]] | None = None
+    """For each input that is given as files, the label of each."""
     body: bytes | None = None
     """The unopened JSON for saved record functions, in place of inputs. `rows` is known only with the outcome."""
     has_columnar_format: bool = False

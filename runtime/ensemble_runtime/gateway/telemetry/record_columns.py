@@ -11,7 +11,8 @@ import numpy as np
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.tables.sent_records import decode_file, view_record
+from ensemble_runtime.tables.json_values import decode_file
+from ensemble_runtime.tables.sent_records import view_record
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.checks import has_shape
 from ensemble_runtime.transforms.records import WHOLE_RESULT, join_whole_result
@@ -32,7 +33,7 @@ def view_inputs(record: Mapping[str, Any], specs: Sequence[ItemSpec]) -> Tensors
             inputs[spec.name] = view_record(spec, record)
         elif spec.is_file:
             with suppress(KeyError, ValueError):
-                inputs[spec.name] = np.frombuffer(decode_file(spec.name, record[spec.name]), np.uint8)
+                inputs[spec.name] = np.frombuffer(decode_file(spec.name, record[spec.name]).content, np.uint8)
         elif spec.name in record and not spec.text:
             with suppress(TypeError, ValueError, OverflowError):
                 array = np.array(record[spec.name], spec.numpy)

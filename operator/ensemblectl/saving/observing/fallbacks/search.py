@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ensemble_runtime.functions.adapters import forward_record, preprocess_forwarded, zip_columns
-from ensemble_runtime.functions.layout import Form, Record
+from ensemble_runtime.functions.layout import Record
 from ensemblectl.saving.errors import DependenceError, LastFunctionError, SaveError, TupleResultError, UnsendableError
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
@@ -56,8 +56,7 @@ def run_with_fallbacks(
 
 def _list_fallbacks(definition: Definition, record: Record, error: SaveError) -> Iterator[_Fallback]:
     """Yield those that may remedy an error, the most specific first. None applies twice, so the search ends."""
-    has_paths = any(leaf.form is Form.PATH for leaf in record.leaves)  # a member may run in another pod than the file
-    if isinstance(error, UnsendableError) and not has_paths:
+    if isinstance(error, UnsendableError) and not record.path_keys:  # a member may run in another pod than the file
         yield from _move_into_members(definition, error.function)
     if isinstance(error, TupleResultError) and definition.combine is not None:
         note = f"function '{definition.last_function}' returns a tuple of columns, so each record gets a list"

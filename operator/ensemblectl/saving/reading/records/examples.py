@@ -6,8 +6,9 @@ from typing import Any
 
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.tables.file_values import FileContent
 from ensemble_runtime.tables.json_values import dump_json
-from ensemble_runtime.tables.value_types import SEQUENCE_KINDS, ValueType
+from ensemble_runtime.tables.value_types import FILE_KIND, SEQUENCE_KINDS, ValueType
 
 _MAX_KEYS = 32
 """More keys are probably data, which may be private."""
@@ -24,6 +25,7 @@ _SCALARS = {
     "Timedelta": "PT1H",
     "UUID": "00000000-0000-0000-0000-000000000000",
     "bytes": b"",
+    FILE_KIND: FileContent(b"", "NAME"),
 }
 
 
@@ -38,7 +40,7 @@ def _make_value(value_type: ValueType | None) -> Any:
         return None
     fields = {key: _make_value(child) for key, child in value_type.fields}
     if value_type.kind == "dict":
-        has_data_as_keys = value_type.items is not None or len(fields) > _MAX_KEYS
+        has_data_as_keys = len(fields) > _MAX_KEYS
         return {} if has_data_as_keys else fields
     if value_type.kind in SEQUENCE_KINDS:
         length = 2 if value_type.kind in ("tuple", "Interval") else 1

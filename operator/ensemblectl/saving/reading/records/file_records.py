@@ -6,15 +6,19 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pandas
 
 from ensemble_runtime.functions.adapters import FILE_FORMS, FILE_KEY, call_with_file, call_with_file_names
+from ensemble_runtime.functions.records import is_null
+from ensemble_runtime.tables.file_values import Keys, map_leaves
+from ensemblectl.client.files import to_object_array
 from ensemblectl.data.readers.json_layouts import transpose_records
 from ensemblectl.messages import format_names
+
+_NUMBER_TYPES = frozenset((int, float, bool, type(None)))
 
 
 @dataclass(frozen=True)
@@ -54,20 +58,27 @@ def describe_file_records(paths: Sequence[Path]) -> tuple[list[dict[str, Path]],
 
 def locate_files(data: Any, folders: Sequence[Path]) -> tuple[Any, FileArguments]:
     """Return records or a DataFrame with an absolute `Path` for each file. A name is relative to one of `folders`."""
-    columns = _list_columns(data)
     located = {}
-    for key, values in columns.items():
-        folder = next(filter(partial(_are_files, values), folders), None)
-        if folder is not None:
-            located[key] = [folder / value for value in values]
-    arguments = FileArguments(named_keys=tuple(key for key in located if isinstance(columns[key][0], str)))
+    named_keys = []
+    for key, values in _list_columns(data).items():
+        names_by_place = _list_names(values)
+        folders_by_place = {}
+        for place, names in names_by_place.items():
+            folder = next(filter(partial(_are_files, names), folders), None)
+            if folder is not None:
+                folders_by_place[place] = folder
+        if folders_by_place:
+            located[key] = [map_leaves(value, partial(_locate, folders_by_place)) for value in values]
+        if any(isinstance(names_by_place[place][0], str) for place in folders_by_place):
+            named_keys.append(key)
+    arguments = FileArguments(named_keys=tuple(named_keys))
     if not located:
         return data, arguments
     if isinstance(data, pandas.DataFrame):
-        return data.assign(**located), arguments
+        return data.assign(**{key: to_object_array(cells) for key, cells in located.items()}), arguments
     records = []
     for row, record in enumerate(data):
-        records.append({**record, **{key: paths[row] for key, paths in located.items()}})
+        records.append({**record, **{key: paths[row] for key, paths in located.items() if key in record}})
     return records, arguments
 
 
@@ -79,13 +90,38 @@ def _list_columns(data: Any) -> dict[Any, list[Any]]:
     return transpose_records(data) if are_records else {}
 
 
+def _list_names(values: Sequence[Any]) -> dict[Keys, list[Any]]:
+    """Return all that may name a file in a column, by the keys that lead to it. A file may be optional or nested."""
+    names: dict[Keys, list[Any]] = {}
+
+    def add_name(place: Keys, value: Any) -> Any:
+        if not _is_absent(value):
+            names.setdefault(place, []).append(value)
+        return value
+
+    if not _NUMBER_TYPES.issuperset(map(type, values)):
+        map_leaves(values, add_name)
+    return names
+
+
+def _is_absent(value: Any) -> bool:
+    return is_null(value) or (isinstance(value, str) and not value)
+
+
+def _locate(folders: Mapping[Keys, Path], place: Keys, value: Any) -> Any:
+    return folders[place] / value if place in folders and not _is_absent(value) else value
+
+
 def _are_files(values: Sequence[Any], folder: Path) -> bool:
-    if not values or not all(isinstance(value, str | Path) for value in values):
+    if not all(isinstance(value, str | Path) for value in values):
         return False
     return all(map(os.path.isfile, map(folder.joinpath, values)))  # `Path.is_file` raises for a name that is too long
 
 
 def list_sent_files(data: Any) -> list[Path]:
     """Return the files within the result of `locate_files`."""
-    values = chain.from_iterable(_list_columns(data).values())
-    return [value for value in values if isinstance(value, Path)]
+    paths: list[Path] = []
+    for values in _list_columns(data).values():
+        for names in _list_names(values).values():
+            paths += [name for name in names if isinstance(name, Path)]
+    return paths

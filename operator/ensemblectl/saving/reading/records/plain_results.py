@@ -1,4 +1,4 @@
-"""Holds what the combine function has returned for one record, as arrays that can be compared. Pure."""
+"""Holds what the combine function has returned for one record, as arrays that can be compared."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 
 from ensemble_runtime.functions.result_values import to_tensor
 from ensemble_runtime.functions.values import DEFAULT_RESULT, name_results
+from ensemble_runtime.tables.file_values import capture_files
 from ensemble_runtime.tables.json_values import JsonText, clear_json_parts, dump_json
 from ensemble_runtime.transforms.base import Array
 
@@ -22,6 +23,7 @@ class Result(dict[str, Array]):
 
     def __init__(self, whole: Any, *, is_named: bool) -> None:
         """Unless `whole` is named, it is one result, even if it is a mapping."""
+        whole = capture_files(whole)
         self.whole = whole
         self.is_named = is_named
         self.parts = name_results(whole) if is_named else {DEFAULT_RESULT: whole}

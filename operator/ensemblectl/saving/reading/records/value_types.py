@@ -1,19 +1,22 @@
-"""Records the Python types within a column of JSON values, which the server restores. Pure."""
+"""Records the Python types within a column of JSON values, which the server restores."""
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timezone
 from itertools import chain
+from pathlib import Path, PurePath
 from typing import Any
 
 import numpy as np
 import pandas
 
+from ensemble_runtime.tables.file_values import MAX_FILE_BYTES
 from ensemble_runtime.tables.json_values import MAX_DEPTH, spell_key
-from ensemble_runtime.tables.value_types import RESTORED_KINDS, SEQUENCE_KINDS, Null, ValueType
+from ensemble_runtime.tables.value_types import FILE_KIND, RESTORED_KINDS, SEQUENCE_KINDS, Null, ValueType
 from ensemblectl.saving.errors import SaveError
 
 _JSON_KINDS = {"bool", "int", "float", "str", "list", "dict"}
@@ -54,18 +57,41 @@ def describe_values(place: str, values: Sequence[Any], levels: int = MAX_DEPTH) 
         SaveError: JSON cannot hold them, or cannot distinguish their types.
     """
     present = [value for value in values if identify_null(value) is None]
+    if any(isinstance(value, Path) for value in present):  # an empty string then stands for no file
+        present = [value for value in present if not _is_empty_text(value)]
     nulls = set(filter(None, map(identify_null, values)))
     kind = _choose_kind(place, present)
     children = _describe_children(place, present, levels)
     if kind == "ndarray":
         children["row_shape"] = next(value.shape[1:] for value in present if isinstance(value, np.ndarray))
-    return ValueType(
+    value_type = ValueType(
         kind=kind,
         detail=_find_detail(place, kind, present),
         null="None" if "None" in nulls else min(nulls, default="None"),
         keeps_nan=kind in ("", "int", "float", "numpy") or "NaN" in nulls,
         **children,
     )
+    if value_type.has_files and not kind:
+        raise SaveError(f"{place} mixes files in a list or a mapping with other types; use one form in all records")
+    return value_type
+
+
+def _is_empty_text(value: object) -> bool:
+    return isinstance(value, str) and not value
+
+
+def find_common_suffix(place: str, paths: Sequence[PurePath]) -> str:
+    """Return the commonest suffix by which a library recognizes the format, such as .jpg or .nii.gz.
+
+    Raises:
+        SaveError: A path is not a file.
+    """
+    suffixes = Counter[str]()
+    for path in paths:
+        if not Path(path).is_file():
+            raise SaveError(f"{place}: {path} is not a file")
+        suffixes["".join(path.suffixes[-2:]) if path.suffix == ".gz" else path.suffix] += 1
+    return suffixes.most_common(1)[0][0]
 
 
 def _describe_children(place: str, values: Sequence[Any], levels: int) -> dict[str, Any]:
@@ -85,6 +111,8 @@ def _describe_children(place: str, values: Sequence[Any], levels: int) -> dict[s
 def _find_kind(value: Any) -> str:
     if isinstance(value, Mapping):
         return "dict"
+    if isinstance(value, Path):
+        return FILE_KIND
     if isinstance(value, np.str_):
         return "str"
     return "numpy" if isinstance(value, np.generic) else type(value).__name__
@@ -96,7 +124,7 @@ def _choose_kind(place: str, values: Sequence[Any]) -> str:
     if unknown:
         raise SaveError(
             f"{place} holds a {min(unknown)}, expected numbers, strings, dates, None, lists or mappings; a file is a "
-            "pathlib.Path in a column of its own"
+            "pathlib.Path"
         )
     if len(kinds) > 1:
         kinds = {_find_kind(value.item() if isinstance(value, np.generic) else value) for value in values}
@@ -111,17 +139,32 @@ def _choose_kind(place: str, values: Sequence[Any]) -> str:
 
 def _find_detail(place: str, kind: str, values: Sequence[Any]) -> str:
     if kind in ("numpy", "ndarray"):
-        arrays = [value for value in values if hasattr(value, "dtype")]
-        filled = [array for array in arrays if array.size]
-        dtype = np.result_type(*{array.dtype for array in filled or arrays})
-        is_text = dtype.kind == "U"  # NumPy would pad each text of a request to the longest, or cut it off
-        return "object" if is_text else str(dtype)
+        return _name_common_dtype(values)
     if kind in ("datetime", "Timestamp"):
         has_one_zone = len({str(value.tzinfo) for value in values}) == 1 and values[0].tzinfo is not None
         return name_time_zone(place, values[0].tzinfo) if has_one_zone else ""
+    if kind == FILE_KIND:
+        return _find_nested_suffix(place, values)
     if kind == "Period":
         return str(values[0].freqstr)
     return str(values[0].closed) if kind == "Interval" else ""
+
+
+def _name_common_dtype(values: Sequence[Any]) -> str:
+    arrays = [value for value in values if hasattr(value, "dtype")]
+    filled = [array for array in arrays if array.size]
+    dtype = np.result_type(*{array.dtype for array in filled or arrays})
+    is_text = dtype.kind == "U"  # NumPy would pad each text of a request to the longest, or cut it off
+    return "object" if is_text else str(dtype)
+
+
+def _find_nested_suffix(place: str, paths: Sequence[Path]) -> str:
+    """Like `find_common_suffix`, for files that the stored requests hold as JSON."""
+    suffix = find_common_suffix(place, paths)
+    if max(path.stat().st_size for path in paths) > MAX_FILE_BYTES:
+        limit = f"expected at most {MAX_FILE_BYTES >> 20} MiB in an optional or nested file"
+        raise SaveError(f"{place}: {limit}; use smaller ones in `data`, or give each a key that every record has")
+    return suffix
 
 
 def _list_items(sequence: Any) -> list[Any]:
@@ -183,4 +226,7 @@ def _describe_fields(
     distinct = set(types.values())
     if may_have_others and len(distinct) == 1:
         return {"items": distinct.pop()}
+    if types and all(value_type.kind == FILE_KIND for value_type in distinct):
+        # The function may open every value, so a string under another key must not reach it.
+        return {"fields": tuple(types.items()), "items": ValueType(kind=FILE_KIND)}
     return {"fields": tuple(types.items())}
