@@ -6,6 +6,7 @@ import threading
 import zipfile
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.backends.checks import summarize_error
@@ -35,6 +36,7 @@ from ensemble_runtime.transforms.base import (
 from ensemble_runtime.transforms.records import RecordTransform, RunContext
 
 _MAX_MESSAGE_CHARACTERS = 1000
+_AS_SAVED = nullcontext()
 
 
 class _RejectedByFunctionError(InvalidItemError):
@@ -60,6 +62,7 @@ class SavedFunctions(Transform[FunctionsOptions]):
             raise ValueError(f"{subject} needs member '{missing[0]}'; restore it, or save again without it")
 
         self.turn = threading.RLock()
+        self._placement = self._objects[PLACEMENT_KEY]
         self._last_function = self._objects[options.last_function]
         self._rows = RowCodec(self.layout, context.parts.inputs, self._objects.get(CLASSES_KEY, ()))
         self._results = ResultWriter(context.items.outputs, options)
@@ -84,7 +87,7 @@ class SavedFunctions(Transform[FunctionsOptions]):
             is_first: Whether no other function has accepted the record yet, so that a `ValueError` rejects it.
         """
         try:
-            with self.turn, apply_placement(self._objects[PLACEMENT_KEY]):
+            with self.turn, _AS_SAVED if self._placement is None else apply_placement(self._placement):
                 if params is not None and name in self._functions_with_params:
                     return function(*arguments, params=params)
                 return function(*arguments)

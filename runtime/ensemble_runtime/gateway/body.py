@@ -26,7 +26,6 @@ from ensemble_runtime.vision.image_formats import UNKNOWN_FORMAT_HINT
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
-"""CSV is parsed in Python, cell by cell."""
 _V2 = BodyFormat.V2
 _CSV = BodyFormat.CSV
 _SNIFFED_BYTES = 64
@@ -100,7 +99,8 @@ class BodyReader:
         """Direct the request's binary tensors to a lease, and consume their first bytes."""
         is_decoded = request.packed or not request.shapes  # an unopened body has no inputs
         if is_decoded and not data:
-            write_packed(request.packed, lease)
+            if request.packed:
+                write_packed(request.packed, lease)
             self.is_complete = True
             return
         service = self._service

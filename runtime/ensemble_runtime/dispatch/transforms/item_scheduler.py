@@ -22,6 +22,7 @@ from ensemble_runtime.dispatch.transforms.chunks import (
 from ensemble_runtime.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.transforms.merging import copy_share, count_merged_rows, group_requests
 from ensemble_runtime.dispatch.transforms.scheduler import TaskScheduler
+from ensemble_runtime.dispatch.transforms.task_queue import TaskQueue
 from ensemble_runtime.dispatch.transforms.tasks import Chunk, Job, Task, TaskState, WorkerConnection
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_channel import (
@@ -47,6 +48,7 @@ class ItemScheduler(TaskScheduler):
     ) -> None:
         super().__init__(arena, loop, max_rows, max_result_bytes, gateway)
         config = arena.config
+        self._queue = TaskQueue()
         self._max_merged_rows = count_merged_rows(config, self.slice_rows)
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)

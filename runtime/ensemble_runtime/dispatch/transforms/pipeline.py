@@ -64,7 +64,7 @@ class TransformDispatcher:
         self.in_flight = 0
         """Requests that hold an `ItemLease`."""
         self.on_capacity: Callable[[], None] | None = None
-        """Called when a lease has been released."""
+        """Called when a lease has been released after another was refused."""
         self.before_submit: Callable[[RowLease], None] | None = None
         """Receives each filled lease of a row pipeline before it is submitted."""
         self.on_answered: Callable[[ItemLease], None] | None = None
@@ -74,6 +74,7 @@ class TransformDispatcher:
         self._max_requests = config.serving.queue_requests
         self._budget = BUDGET_BODIES * (config.serving.max_body_mib << 20)
         self._held_bytes = 0
+        self._has_refused = False
         self._published_requests = arena.transforms.requests
         self._gateway = gateway
         self._published_requests[gateway] = 0
@@ -137,10 +138,14 @@ class TransformDispatcher:
                 "serving.maxBodyMib"
             )
         if self.in_flight >= self._max_requests:
-            raise OverloadedError(f"{self.in_flight} requests are in the pipeline; try again later", _RETRY_AFTER)
+            raise self._refuse(f"{self.in_flight} requests are in the pipeline")
         if size > _SMALL_REQUEST_BYTES and self._held_bytes + size > self._budget:
-            raise OverloadedError(f"items of {self._held_bytes >> 20} MiB are waiting; try again later", _RETRY_AFTER)
+            raise self._refuse(f"items of {self._held_bytes >> 20} MiB are waiting")
         self._count(1, size)
+
+    def _refuse(self, cause: str) -> OverloadedError:
+        self._has_refused = True
+        return OverloadedError(f"{cause}; try again later", _RETRY_AFTER)
 
     def release(self, lease: ItemLease) -> None:
         """Release a lease at any time. If it has no outcome yet, its work is cancelled and it gets none."""
@@ -151,7 +156,8 @@ class TransformDispatcher:
             if lease in scheduler.jobs:
                 scheduler.cancel(lease)
         self._count(-1, -lease.size)
-        if self.on_capacity is not None:
+        if self._has_refused and self.on_capacity is not None:
+            self._has_refused = False  # a request that still does not fit is refused again
             self.on_capacity()
 
     def _accept_worker(self, arena: Arena, link: TransformLink) -> None:

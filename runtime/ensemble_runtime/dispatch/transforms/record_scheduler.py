@@ -29,7 +29,7 @@ from ensemble_runtime.dispatch.transforms.chunks import name_member_outputs, rea
 from ensemble_runtime.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.transforms.merging import can_share_rows, get_merge_key
 from ensemble_runtime.dispatch.transforms.scheduler import TaskScheduler
-from ensemble_runtime.dispatch.transforms.tasks import Chunk, Job, Task, WorkerConnection
+from ensemble_runtime.dispatch.transforms.tasks import Chunk, Job, JobQueue, Task, WorkerConnection
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_channel import (
     Answered,
@@ -76,6 +76,7 @@ class RecordScheduler(TaskScheduler):
         config = arena.config
         options = find_functions_options(config)
         self._has_predict = options is not None and options.predict
+        self._queue = JobQueue()
         self._has_cells = not config.in_place
         self._compares_rows = True
         self._has_small_records = can_group_records(config)

@@ -33,7 +33,6 @@ from ensemble_runtime.dispatch.transforms.chunks import (
     record_unknown_categories,
 )
 from ensemble_runtime.dispatch.transforms.leases import ItemLease, TaskResult
-from ensemble_runtime.dispatch.transforms.task_queue import TaskQueue
 from ensemble_runtime.dispatch.transforms.tasks import Chunk, ChunkState, Job, Task, TaskState, WorkerConnection
 from ensemble_runtime.dispatch.transforms.window import RowWindow
 from ensemble_runtime.errors import EnsembleError
@@ -84,7 +83,6 @@ class TaskScheduler(ABC):
         self._window = RowWindow(config, max_rows)
         self.slice_rows = min(max(LARGE_REQUEST_ROWS, self._window.chunk_rows), max_rows)
         """The rows of a table that are in a batched transform or in the members at a time."""
-        self._queue = TaskQueue()
         self._workers: list[WorkerConnection] = []
         self._connecting: set[asyncio.Task[None]] = set()
         self._offers: dict[Task, Offer] = {}

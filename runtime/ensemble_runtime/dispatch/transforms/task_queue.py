@@ -1,4 +1,4 @@
-"""The order in which requests get their turn, and the choice of a worker for each item."""
+"""Chooses a worker for each item."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ensemble_runtime.dispatch.transforms.tasks import Job, Task, TaskState, WorkerConnection
+from ensemble_runtime.dispatch.transforms.tasks import Job, JobQueue, Task, TaskState, WorkerConnection
 
 _MAX_TASKS = 64
 """The items in one worker. Most of them only wait for their rows."""
@@ -28,48 +28,17 @@ class _Load(NamedTuple):
 Assignment = tuple[Task, WorkerConnection]
 
 
-class TaskQueue:
-    """The tasks that wait for a worker. Requests of equal priority take turns, item by item."""
+class TaskQueue(JobQueue):
+    """The items that wait for a worker."""
 
     def __init__(self) -> None:
-        self._jobs: dict[int, dict[Job, None]] = {}
-        """By priority: an ordered set."""
+        super().__init__()
         self._retries: deque[Task] = deque()
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing waits for a worker."""
-        return not self._jobs and not self._retries
-
-    def add(self, job: Job) -> None:
-        """Queue the unstarted tasks of a job."""
-        self._jobs.setdefault(job.options.priority, {})[job] = None
-
-    def add_first(self, job: Job) -> None:
-        """Queue a job before all others of its priority."""
-        priority = job.options.priority
-        self._jobs[priority] = {job: None} | self._jobs.get(priority, {})
-
-    def remove(self, job: Job) -> None:
-        """Remove a job, if it is queued."""
-        jobs = self._jobs.get(job.options.priority)
-        if jobs is None:
-            return
-        jobs.pop(job, None)
-        if not jobs:
-            del self._jobs[job.options.priority]
-
-    def __iter__(self) -> Iterator[Job]:
-        """Yield the jobs that have unstarted tasks, in the order in which they are served."""
-        for priority in self._list_priorities():
-            yield from self._jobs[priority]
-
-    def count_jobs(self) -> int:
-        """Return the number of the queued jobs."""
-        return sum(map(len, self._jobs.values()))
-
-    def _list_priorities(self) -> list[int]:
-        return sorted(self._jobs, key=lambda priority: (priority == 0, priority))
+        """See `JobQueue.is_empty`."""
+        return super().is_empty and not self._retries
 
     def add_retry(self, task: Task) -> None:
         """Queue a task whose worker died. It gets a worker to itself, so that it cannot crash other tasks again."""

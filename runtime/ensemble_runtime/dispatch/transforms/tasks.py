@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import cast
@@ -84,6 +84,49 @@ class Job:
             used=used or None,
             agreement=min(agreements, default=None),
         )
+
+
+class JobQueue:
+    """The jobs that wait for a worker. Those of equal priority take turns, task by task."""
+
+    def __init__(self) -> None:
+        self._jobs: dict[int, dict[Job, None]] = {}
+        """By priority: an ordered set."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing waits for a worker."""
+        return not self._jobs
+
+    def add(self, job: Job) -> None:
+        """Queue the unstarted tasks of a job."""
+        self._jobs.setdefault(job.options.priority, {})[job] = None
+
+    def add_first(self, job: Job) -> None:
+        """Queue a job before all others of its priority."""
+        priority = job.options.priority
+        self._jobs[priority] = {job: None} | self._jobs.get(priority, {})
+
+    def remove(self, job: Job) -> None:
+        """Remove a job, if it is queued."""
+        jobs = self._jobs.get(job.options.priority)
+        if jobs is None:
+            return
+        jobs.pop(job, None)
+        if not jobs:
+            del self._jobs[job.options.priority]
+
+    def __iter__(self) -> Iterator[Job]:
+        """Yield the jobs that have unstarted tasks, in the order in which they are served."""
+        for priority in self._list_priorities():
+            yield from self._jobs[priority]
+
+    def count_jobs(self) -> int:
+        """Return the number of the queued jobs."""
+        return sum(map(len, self._jobs.values()))
+
+    def _list_priorities(self) -> list[int]:
+        return sorted(self._jobs, key=lambda priority: (priority == 0, priority))
 
 
 class TaskState(Enum):

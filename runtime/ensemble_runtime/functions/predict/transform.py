@@ -21,6 +21,7 @@ from ensemble_runtime.functions.predict.recognition import Recognizer
 from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
 from ensemble_runtime.functions.predict.routes import list_routes
 from ensemble_runtime.functions.predict.state import ModelState
+from ensemble_runtime.functions.predict.whole import stand_for_workers
 from ensemble_runtime.functions.project.entry import get_project_function
 from ensemble_runtime.functions.project.loading import load_project
 from ensemble_runtime.functions.records import Items, RecordArguments, join_tensors
@@ -59,11 +60,14 @@ class PredictFunction(SavedRecordFunctions):
         self._digests = self.layout.predict.digests
         self.is_vectorized = self._is_batched and not self.layout.predict.runs_alone
         self.shares_calls = self.is_vectorized and not options.side_effects
-        routes = list_routes(self.layout, self._rows)
+        models = self._objects[MODELS_KEY]
+        real_models = {name for name, model in models.items() if model is not stand_for_workers}
+        real_models.update(self.layout.predict.identities or ())
+        routes = [route for route in list_routes(self.layout, self._rows) if route.call.model in real_models]
         self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
         self._has_routes = bool(routes)
         routed = {route.call.model for route in routes}
-        models = {name: model for name, model in self._objects[MODELS_KEY].items() if name in routed}
+        models = {name: model for name, model in models.items() if name in routed}
         self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
         self._router.install()
         self._recognizer = self._load_project()

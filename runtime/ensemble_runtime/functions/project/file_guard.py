@@ -41,8 +41,7 @@ class FileGuard:
         self._left_out = frozenset(index.left_out)
         self._absent = frozenset(map(Path, index.absent))
         self._violation: str | None = None
-        if self._left_out or self._absent:
-            sys.addaudithook(self._handle_event)
+        sys.addaudithook(self._handle_event)
 
     @contextmanager
     def enforce(self) -> Iterator[None]:

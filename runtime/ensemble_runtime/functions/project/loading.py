@@ -66,8 +66,10 @@ def list_project_modules(root: Path) -> list[ModuleType]:
 
 
 def _make_guard(index: ProjectIndex, root: Path) -> Guard:
-    file_guard = FileGuard(index, root)
     write_lock = WriteLock(root, is_always_held=index.rewrites_files)
+    if not index.left_out and not index.absent:
+        return write_lock.cover_call
+    file_guard = FileGuard(index, root)
 
     @contextmanager
     def guard() -> Iterator[Collection[Path]]:

@@ -18,6 +18,7 @@ from ensemble_runtime.gateway.protocol.row_ids import ROW_IDS_PARAMETER
 from ensemble_runtime.tables.column_values import spell_id
 
 _PARAMETERS_KEY = b'"parameters"'
+_RESULTS_KEY = "predictions"
 
 
 class RecordParser(ItemParser):
@@ -32,7 +33,7 @@ class RecordParser(ItemParser):
         if body_format is BodyFormat.EXPLAIN:
             return super().parse_v1(raw, body_format)
         body = bytes(raw)
-        request = InferRequest(1, (), body=body)
+        request = InferRequest(1, (), v1_key=_RESULTS_KEY, body=body)
         parameters = None
         request_id = None
         if self._needs_ids or _PARAMETERS_KEY in body:
@@ -44,11 +45,14 @@ class RecordParser(ItemParser):
             if isinstance(parameters, dict) and ROW_IDS_PARAMETER in parameters:
                 request.rows = self._count_rows(document)
 
-        if body_format is BodyFormat.MLFLOW:
+        is_mlflow = body_format is BodyFormat.MLFLOW
+        if parameters is None:
+            request.outputs, request.options = self._mlflow_choices if is_mlflow else self._default_choices
+        elif is_mlflow:
             request = self._complete_mlflow(request, parameters)
         else:
-            request = self._complete_v1(request, parameters, "predictions")
-            request.has_columnar_format = True
+            request = self._complete_v1(request, parameters, _RESULTS_KEY)
+        request.has_columnar_format = not is_mlflow
         request.id = request_id
         return request
 

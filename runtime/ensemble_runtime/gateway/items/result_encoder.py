@@ -21,7 +21,7 @@ from ensemble_runtime.gateway.items.encoder import ItemEncoder
 from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestedOutput
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.gateway.response import Response
+from ensemble_runtime.gateway.response import Response, json_response
 from ensemble_runtime.transforms.base import Tensors, take_row
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
@@ -77,7 +77,9 @@ class ResultEncoder(ItemEncoder):
         texts = lease.texts[0]
         if sum(map(len, texts)) > LARGE_BODY_BYTES:
             return None
-        return self._build_plain_response(request, b"[%b]" % b",".join(texts))
+        if request.id:
+            return self._build_plain_response(request, b"[%b]" % b",".join(texts))
+        return json_response(b'{"predictions":[%b]%b' % (b",".join(texts), self._plain_suffix))
 
     def _dump_record(self, request: InferRequest, lease: ItemLease) -> bytes | None:
         """Return the JSON of a request's only result, or None if it is large or needs a conversion."""

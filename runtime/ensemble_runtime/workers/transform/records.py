@@ -7,6 +7,7 @@ the next task starts. Only tasks that share a call of the members run together, 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -48,6 +49,8 @@ from ensemble_runtime.workers.transform.session import WorkerSession
 
 _REPORT_SECONDS = 0.05
 """The results of tasks that run together wait this long for further ones, because each reply wakes the gateway."""
+_SAMPLE_SECONDS = 0.005
+"""The pace follows every task that takes this long, and a sample of the shorter ones."""
 _NO_PARAMS = "params: no function of this ensemble has the argument `params`; remove them, or add it and save again"
 
 
@@ -109,6 +112,7 @@ class RecordRunner:
         Raises:
             DeviceUnavailableError: A record has broken the CUDA context, so the process must be replaced.
         """
+        sample_time = -math.inf
         for command in self._commands:
             assert isinstance(command, Run)
             started = self._session.read_code_seconds()
@@ -119,8 +123,10 @@ class RecordRunner:
             else:
                 records = sum(self._run_together([task]) for task in command.tasks)
             self._session.publish_cpu_time()
-            if records:
-                self._pace.record(self._session.read_code_seconds() - started, len(command.tasks), records)
+            finished = self._session.read_code_seconds()
+            if records and finished >= sample_time:
+                sample_time = finished + _SAMPLE_SECONDS
+                self._pace.record(finished - started, len(command.tasks), records)
                 self._publish_pace()
 
     def _publish_pace(self) -> None:
