@@ -134,9 +134,15 @@ def test_large_captured_object_is_named(tmp_path):
     assert [warning for warning in report.warnings if "`training_rows` (8 MiB)" in warning]
 
 
-def test_guess_between_none_and_nan_is_reported(tmp_path):
-    report = save(tmp_path, lambda item: np.array([[len(str(item["color"]))]]))
+def test_guess_between_none_and_nan_is_reported_only_for_a_frame(tmp_path):
+    def measure_colors(frame):
+        return np.array([[len(str(color))] for color in frame["color"]])
+
+    report = save(tmp_path, measure_colors, data=TABLE.astype({"color": object}), batched=True)
     assert [warning for warning in report.warnings if "color" in warning and "NaN" in warning]
+
+    report = save(tmp_path, lambda item: np.array([[len(str(item["color"]))]]))
+    assert not [warning for warning in report.warnings if "NaN" in warning]
 
 
 def test_failed_save_leaves_an_earlier_folder_intact_and_other_files_stay(tmp_path):
