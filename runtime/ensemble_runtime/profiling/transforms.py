@@ -149,7 +149,7 @@ def _read_stored_requests(request: TransformProfileRequest, cache: Path) -> Sequ
         logger.warning("the transforms are profiled without the stored samples: %s", error)
         return ()
     specs = derive_request_signature(request).inputs
-    if not requests or requests[0].inputs.keys() != {spec.name for spec in specs}:
+    if not requests or not requests[0].inputs.keys() >= {spec.name for spec in specs}:  # a file also has a name
         return ()
     return requests
 
