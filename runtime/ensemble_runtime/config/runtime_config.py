@@ -221,7 +221,7 @@ class RuntimeConfig(Schema):
         kinds = {device.kind for device in self.devices}
         suits_workers = kinds == {DeviceKind.CPU} or (kinds == {DeviceKind.GPU} and has_gpu_function(self))
         if self.in_place and not (suits_workers and not self.remotes and not self.folds and can_run_in_place(self)):
-            raise ValueError("inPlace: expected `predict` or `combine` for records, on local devices; remove it")
+            raise ValueError("inPlace: expected saved functions with at most a plain rule, on local devices; remove it")
         for path, message in check_transforms(self):
             raise ValueError(f"{format_path(path)}: {message}")
         return self

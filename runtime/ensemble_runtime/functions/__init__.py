@@ -10,7 +10,7 @@ returned (`result_json`). Tensors are an adapter for the clients that need one (
 way in which members get their `rows`. A `layout` records how each value maps to tensors. The sample of `save` has
 chosen it, so it never limits a JSON request: the user's models compute what the rows cannot hold.
 
-`archive` holds the layout beside the pickled code. In a transform worker, `single_records` and `separate` run
+`archive` holds the layout beside the pickled code. In a transform worker, `single_records` and `batched` run
 preprocessing with `combine` or `postprocess`, and `predict` a function that calls its models itself. `member` runs a
 model that could not be exported.
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.functions.batched import BatchedFunctions
 from ensemble_runtime.functions.predict.transform import PredictFunction
-from ensemble_runtime.functions.separate import BatchedFunctions
 from ensemble_runtime.functions.single_records import ItemFunctions
 from ensemble_runtime.transforms.base import Transform, TransformContext
 

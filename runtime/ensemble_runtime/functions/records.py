@@ -56,7 +56,7 @@ class Items(RecordArguments):
 
     def __init__(self, layout: Record, tensors: Tensors) -> None:
         """`tensors` are the request's inputs, with a batch axis."""
-        self._layout = layout
+        self.layout = layout
         self.tensors = tensors
         self.count = len(next(iter(tensors.values())))
         self._files: dict[int, TemporaryFiles] = defaultdict(TemporaryFiles)
@@ -65,12 +65,12 @@ class Items(RecordArguments):
 
     def make_record(self, *, is_last: bool = False) -> dict[Any, Any]:
         """Return the first item as a record."""
-        values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self._layout.columns}
-        for column in self._layout.file_columns:
+        values = {column.name: decode_values(column, column.select(self.tensors))[0] for column in self.layout.columns}
+        for column in self.layout.file_columns:
             values[column.name] = self._files[0].provide(column.name, values[column.name])
-        values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self._layout.leaves}
-        record = {name: values[name] for name in self._layout.names}
-        for name in self._layout.omitted:
+        values |= {leaf.tensor: self._decode_leaf(leaf, 0) for leaf in self.layout.leaves}
+        record = {name: values[name] for name in self.layout.names}
+        for name in self.layout.omitted:
             if is_null(record[name]):
                 del record[name]
         return record
@@ -84,20 +84,28 @@ class Items(RecordArguments):
         for files in self._files.values():
             files.close()
 
+    def select(self, rows: Array) -> Items:
+        """Return the items at some positions."""
+        return Items(self.layout, select_rows(self.tensors, rows))
+
+    def group_by_dtypes(self) -> list[Array] | None:
+        """Return the positions of the items that get the same dtypes, or None if all do."""
+        return group_rows(self.layout.columns, self.tensors)
+
     def make_frame(self) -> Any:
         """Return the items as a DataFrame with the sample's dtypes."""
         if self._frame is not None:
             return self._frame.copy()
-        frame = decode_frame(self._layout.columns, self.tensors)
-        for column in self._layout.file_columns:
+        frame = decode_frame(self.layout.columns, self.tensors)
+        for column in self.layout.file_columns:
             cells = [self._files[row].provide(column.name, cell) for row, cell in enumerate(frame[column.name])]
             frame[column.name] = np.fromiter(cells, object)
-        for leaf in self._layout.leaves:
+        for leaf in self.layout.leaves:
             frame[leaf.tensor] = np.fromiter((self._decode_leaf(leaf, row) for row in range(self.count)), object)
-        names = list(self._layout.names)
+        names = list(self.layout.names)
         if frame.columns.tolist() != names:
             frame = frame.reindex(columns=names)
-        has_containers = self._layout.leaves or any(column.value_type for column in self._layout.columns)
+        has_containers = self.layout.leaves or any(column.value_type for column in self.layout.columns)
         if has_containers:  # copies would share the objects in their cells
             return frame
         self._frame = frame
@@ -105,8 +113,8 @@ class Items(RecordArguments):
 
     def drop_files(self) -> dict[str, Array]:
         """Return the tensors of all columns and arrays."""
-        names = [column.tensor for column in self._layout.columns]
-        names += [leaf.tensor for leaf in self._layout.leaves if leaf.dtype]
+        names = [column.tensor for column in self.layout.columns]
+        names += [leaf.tensor for leaf in self.layout.leaves if leaf.dtype]
         return {name: self.tensors[name] for name in names}
 
     def _decode_leaf(self, leaf: Leaf, row: int) -> Any:

@@ -115,8 +115,13 @@ class ResultWriter:
         if error is not None:
             raise error
 
+    def dump_batch(self, result: Any, count: int) -> list[bytes]:
+        """Return the JSON of each record's part of the result of a batched function."""
+        return list(map(self._dump_record, self.split_batch(result, count)))
+
     def write_batch(self, result: Any, count: int) -> Tensors:
         """Return the outputs for a result that has a row for each of so many records."""
+        self._raise_returned_status(result)
         return self._write(result, count, may_round=True)
 
     def dump_results(self, result: Any, count: int | None) -> list[WholeResult]:

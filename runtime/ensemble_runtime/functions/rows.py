@@ -34,11 +34,11 @@ class RowCodec:
         self._packs_rows = layout.packs_rows
         self._specs = {spec.name: spec for spec in specs}
         self._row_types = {}
-        """By function: the shape and the dtype of a row, if its result is one array that needs no conversion."""
+        """By function: the input, and the shape and the dtype of its rows, if the result is one array."""
         for function in layout.functions:
             if _is_plain_array(function.arguments) and not layout.packs_rows:
                 spec = self._specs[function.arguments.tensors[0]]
-                self._row_types[function.name] = (spec.shape, np.dtype(spec.numpy))
+                self._row_types[function.name] = (spec.name, spec.shape, np.dtype(spec.numpy))
         self._matrices = {}
         """By function: the leaf of a result that is one table, whose encoding checks all that its input needs."""
         for function in layout.functions:
@@ -60,9 +60,11 @@ class RowCodec:
 
     def encode_arguments(self, function: FunctionLayout, arguments: Any) -> Tensors:
         """Return the rows for some arguments. They are a copy, because the code may reuse or modify its arrays."""
-        is_batch = type(arguments) is np.ndarray and arguments.ndim > 0
-        if is_batch and self._row_types.get(function.name) == (arguments.shape[1:], arguments.dtype):
-            return {function.arguments.leaves[0].tensor: arguments.copy()}
+        if type(arguments) is np.ndarray and arguments.ndim > 0 and function.name in self._row_types:
+            name, shape, dtype = self._row_types[function.name]
+            is_convertible = arguments.dtype == dtype or (dtype.kind == "f" and arguments.dtype.kind in "biuf")
+            if is_convertible and arguments.shape[1:] == shape:
+                return {name: arguments.astype(dtype, order="C")}
         try:
             if function.name in self._matrices and find_form(arguments) is self._matrices[function.name].form:
                 return encode_leaves(function.arguments, [arguments])

@@ -60,6 +60,13 @@ def build_frame(records: Sequence[SentRecord]) -> Any:
     return frame[list(dict.fromkeys([*known, *rows[0]]))]
 
 
+def encode_records(records: Sequence[SentRecord]) -> dict[str, Array] | None:
+    """Return the input tensors of one of the groups, or None unless the sample's columns hold all that it had."""
+    layout = records[0].reader.layout
+    typed = _list_typed_columns(records)
+    return _encode_columns(typed, records)[1] if len(typed) == len(layout.names) else None
+
+
 def _group_by_types(records: Sequence[SentRecord]) -> list[list[int]]:
     """Divide records by their keys, and by the types of the values that no column of the sample holds."""
     columns = records[0].reader.columns

@@ -96,13 +96,14 @@ class SentRecord(RecordArguments):
         self.values = values
         """As they were parsed. No function ever gets this object."""
         self.params = params
+        self._packed: bytes | None = None
         self._files: TemporaryFiles | None = None
 
     def make_record(self, *, is_last: bool = False) -> dict[Any, Any]:
         """See `RecordArguments.make_record`."""
-        needs_copy = not is_last and not _IMMUTABLE_TYPES.issuperset(map(type, self.values.values()))
-        # A pickle is far faster than `copy.deepcopy`.
-        values = unpack_record(pack_record(self.values))[0] if needs_copy else self.values.copy()
+        if self._packed is None and not is_last and not _IMMUTABLE_TYPES.issuperset(map(type, self.values.values())):
+            self._packed = pack_record(self.values)  # a pickle is far faster than `copy.deepcopy`
+        values = self.values.copy() if self._packed is None else unpack_record(self._packed)[0]
         record = self.reader.restore(values)
         for key in self.reader.path_keys:
             if key in record:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import product, starmap
+from numbers import Real
 from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.functions.layout import MemberLayout
-from ensemble_runtime.functions.records import Items, RecordArguments, RecordBatch, select_arguments
+from ensemble_runtime.functions.layout import FunctionLayout, MemberLayout
+from ensemble_runtime.functions.records import Items, RecordArguments, select_arguments
 from ensemble_runtime.functions.row_order import check_row_order
 from ensemble_runtime.functions.rows import SAVE_AGAIN, UnfitRowsError
 from ensemble_runtime.functions.selection import ColumnCopy
@@ -20,21 +22,12 @@ from ensemble_runtime.functions.structures import rebuild, to_array
 from ensemble_runtime.functions.transform import SavedFunctions
 from ensemble_runtime.transforms.base import (
     Array,
-    BatchTransform,
     InvalidItemError,
     Tensors,
     TransformContext,
     TransformError,
 )
-from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.checks import convert_errors
-from ensemble_runtime.transforms.records import (
-    WHOLE_RESULT,
-    UnfitResultError,
-)
-
-_MAX_KEPT_RECORDS = 1024
-_MAX_KEPT_BATCHES = 4
 
 MemberValues = Mapping[str | None, Any]
 """The first argument of the last function: under None for the result, and under a member's name for its own."""
@@ -70,7 +63,7 @@ class SeparateFunctions(SavedFunctions):
             copied = None if copy is None else copy.apply(_view_columns(items, layout.selection or ()).tensors)
             if copied is None:
                 arguments[index] = self._preprocess(index, items)
-                rows |= self._rows.encode_arguments(layout, arguments[index])
+                rows |= self._encode_arguments(layout, arguments[index])
             else:
                 rows |= self._rows.conform_rows(layout, copied)
         counts = set(map(len, rows.values()))
@@ -81,6 +74,22 @@ class SeparateFunctions(SavedFunctions):
         if self.options.postprocess and len(counts) > 1:
             raise TransformError("the members get different numbers of rows, which a rule cannot combine")
         return rows
+
+    def _encode_arguments(self, layout: FunctionLayout, arguments: Any) -> Tensors:
+        try:
+            return self._rows.encode_arguments(layout, arguments)
+        except UnfitRowsError:
+            numbers = _replace_none(arguments) if self._has_only_tabular_members(layout) else None
+            if numbers is None:
+                raise
+        return self._rows.encode_arguments(layout, numbers)
+
+    def _has_only_tabular_members(self, layout: FunctionLayout) -> bool:
+        """Return whether all models behind a function are from libraries that read None in an array as NaN."""
+        ensemble = self.context.ensemble
+        members = () if ensemble is None else ensemble.members
+        tabular = {member.name for member in members if format_info(member.model.format).is_tabular}
+        return all(member.member in tabular for member in self.layout.members if member.arguments == layout.arguments)
 
     def _preprocess(self, index: int, items: RecordArguments) -> Any:
         layout = self.layout.functions[index]
@@ -136,6 +145,18 @@ class SeparateFunctions(SavedFunctions):
         return result
 
 
+def _replace_none(arguments: Any) -> Array | None:
+    """Return an array or nested lists of numbers and None as floats, or None if the arguments are anything else."""
+    if not isinstance(arguments, list | np.ndarray):
+        return None
+    with suppress(ValueError):  # the lists are ragged
+        values = np.array(arguments, object)
+        present = [value for value in values.flat if value is not None]
+        if len(present) < values.size and all(isinstance(value, Real | np.bool_) for value in present):
+            return values.astype(np.float64)
+    return None
+
+
 def _view_columns(items: RecordArguments, names: Sequence[str | int]) -> Items:
     with convert_errors("Functions", is_reading_item=True):
         return items.view_columns(names)
@@ -154,57 +175,3 @@ def name_member_results(results: Tensors, member: str | None) -> Tensors:
     if member is None:
         return results
     return {format_member_output(name, member): values for name, values in results.items()}
-
-
-class BatchedFunctions(SeparateFunctions, BatchTransform[FunctionsOptions]):
-    """Runs the functions once for the records of many requests."""
-
-    def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
-        super().__init__(options, context)
-        self._recent: deque[RecordBatch] = deque(maxlen=_MAX_KEPT_BATCHES)
-        """The latest small batches, whose DataFrames `merge` reuses."""
-
-    def preprocess(self, inputs: Tensors) -> Tensors:
-        record = self.layout.record
-        batch = RecordBatch(record, inputs)
-        is_small = not record.leaves and not record.path_keys and count_rows(inputs) <= _MAX_KEPT_RECORDS
-        if is_small and self._last_function is not None:
-            self._recent.append(batch)
-        try:
-            return batch.map_groups(lambda items, _: self._make_rows(items, {}), {})
-        except UnfitRowsError as unfit:
-            raise unfit.error from unfit.__cause__
-
-    def merge(self, inputs: Tensors, outputs: Tensors) -> Tensors:
-        if self._last_function is None:
-            return outputs
-        batch = self._find_batch(inputs)
-        try:
-            return batch.map_groups(self._make_results, outputs)
-        except UnfitResultError as error:
-            if count_rows(error.tensors) == count_rows(inputs):
-                raise
-            results = batch.map_groups(self._dump_results, outputs)[WHOLE_RESULT]  # it was that of one group
-            raise UnfitResultError(str(error), list(results)) from None
-
-    def _make_results(self, items: Items, outputs: Tensors) -> dict[str, Array]:
-        results: dict[str, Array] = {}
-        for member, value in self._decode_outputs(outputs).items():
-            results |= name_member_results(self._results.write_batch(self._finish(value, items), items.count), member)
-        return results
-
-    def _dump_results(self, items: Items, outputs: Tensors) -> dict[str, Array]:
-        result = self._finish(self._decode_outputs(outputs)[None], items)
-        return {WHOLE_RESULT: np.fromiter(self._results.dump_results(result, items.count), object)}
-
-    def _finish(self, value: Any, items: Items) -> Any:
-        with self.turn:
-            if self.layout.keeps_state:  # another batch may have been preprocessed since
-                self._make_rows(items, {})
-            return self._call_last_function(value, items)
-
-    def _find_batch(self, inputs: Tensors) -> RecordBatch:
-        for batch in self._recent.copy():  # `preprocess` runs in another thread
-            if batch.tensors is inputs:
-                return batch
-        return RecordBatch(self.layout.record, inputs)

@@ -16,6 +16,7 @@ from itertools import chain
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.combine.disagreement import SIGNAL_OUTPUTS
 from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import MODULES_KEY, PLACEMENT_KEY
@@ -148,6 +149,8 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
         count = max(1, *counts.values())
         if self._last_function is None and count > 1:
             raise TransformError(f"the preprocessing returned {count} rows, which needs a combine function")
+        if min(counts.values()) == count:
+            return rows, counts
         return {name: pad_rows(rows.pop(name), count) for name in counts}, counts
 
     def _finish_round(self, pending: Sequence[_Prepared], context: RunContext) -> Iterator[RecordResult | Exception]:
@@ -174,8 +177,13 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
             outputs = context.members.predict(MemberCall(prepared.rows))
         prepared.rows = None  # those of a scan are large
         if self._last_function is None:
-            return RecordResult(None, take_row(outputs, 0))
-        return self._make_result(self._decode_outputs(outputs, prepared.counts), prepared.record, context)
+            result = RecordResult(None, take_row(outputs, 0))
+        else:
+            result = self._make_result(self._decode_outputs(outputs, prepared.counts), prepared.record, context)
+        if SIGNAL_OUTPUTS[0] not in outputs:
+            return result
+        signals = {name: outputs[name].mean(keepdims=True) for name in SIGNAL_OUTPUTS}
+        return RecordResult(result.text, {**(result.tensors or {}), **signals})
 
     def _make_result(self, values: MemberValues, record: RecordArguments, context: RunContext) -> RecordResult:
         result = self._results.write(self._call_for_record(values[None], record), context)

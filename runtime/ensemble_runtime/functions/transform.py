@@ -24,6 +24,7 @@ from ensemble_runtime.functions.sample_nulls import read_record_layout
 from ensemble_runtime.functions.sent_frames import build_frame
 from ensemble_runtime.functions.sent_records import RecordReader, SentRecord
 from ensemble_runtime.functions.signatures import has_params, unwrap_function
+from ensemble_runtime.functions.tables import SentTable
 from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import (
     InvalidItemError,
@@ -32,6 +33,7 @@ from ensemble_runtime.transforms.base import (
     TransformContext,
     TransformError,
     add_batch_axis,
+    take_row,
 )
 from ensemble_runtime.transforms.records import RecordTransform, RunContext
 
@@ -117,6 +119,8 @@ class SavedFunctions(Transform[FunctionsOptions]):
 
 def _make_frame(layout: Record, records: Sequence[RecordArguments]) -> Any:
     first = records[0]
+    if isinstance(first, SentTable):
+        return first.make_frame()
     if not isinstance(first, Items):
         return build_frame(cast(Sequence[SentRecord], records))
     if len(records) == 1:
@@ -136,7 +140,15 @@ class RecordFailure(NamedTuple):
     """The position of the record at fault in its request, if that is known."""
 
 
-RequestOutcome = list[RecordResult] | RecordFailure
+class BatchResult(NamedTuple):
+    """The results of a request to batched preprocessing functions, in the forms that it needs."""
+
+    texts: list[bytes] | None
+    tensors: Tensors | None
+    """They have a batch axis."""
+
+
+RequestOutcome = list[RecordResult] | BatchResult | RecordFailure
 Requests = Sequence[Sequence[RecordArguments]]
 """The records of each request."""
 
@@ -172,6 +184,8 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
         (outcome,) = self.run_requests([list(map(self.read_tensors, items))], context)
         if isinstance(outcome, RecordFailure):
             raise outcome.error
+        if isinstance(outcome, BatchResult):
+            return [take_row(outcome.tensors or {}, row) for row in range(len(items))]
         return [result.tensors or {} for result in outcome]
 
 

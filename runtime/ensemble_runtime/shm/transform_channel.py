@@ -85,7 +85,9 @@ class RecordSettings(NamedTuple):
     needs_own_rows: bool
     """Whether each record must be a task of its own."""
     max_rows: int
-    """The most rows in one offer."""
+    """The most rows in one offer, and in one task of batched preprocessing."""
+    weights: tuple[float, ...] = ()
+    """Those of the members in the request's version, for a rule that runs in place."""
 
 
 RecordSource = bytes | list[bytes | Tensors] | None

@@ -128,10 +128,8 @@ def make_job(priority: int = 0, rows: int = 1) -> Job:
     return Job(lease, None, RequestOptions(priority=priority), print, 1.0, frozenset(), print)
 
 
-def describe_stage(*, is_expensive: bool = True, overlaps_batches: bool = False) -> SimpleNamespace:
-    options = SimpleNamespace(
-        has_expensive_calls=is_expensive, collected_rows=16, overlaps_batches=overlaps_batches, is_batched=True
-    )
+def describe_stage(*, is_expensive: bool = True) -> SimpleNamespace:
+    options = SimpleNamespace(has_expensive_calls=is_expensive, collected_rows=16, is_batched=True)
     transform = SimpleNamespace(parse_options=lambda: options)
     config = make_config()
     serving = config.serving.model_copy(update={"transform_workers": 2})
@@ -154,19 +152,6 @@ def test_batch_takes_its_share_of_the_queue(is_expensive, rows, idle_workers, ex
     queued = [make_job(rows=count) for count in rows]
 
     assert batcher.plan_batch(queued, idle_workers, 1.0) == (-math.inf, queued[:expected])
-
-
-def test_overlapping_batches_divide_the_concurrent_requests() -> None:
-    batcher = JobBatcher(describe_stage(overlaps_batches=True), max_rows=1500)
-    queued = [make_job() for _ in range(12)]
-
-    for first in (0, 6):
-        start_time, batch = batcher.plan_batch(queued[first:], 1, 1.0)
-        assert (start_time, batch) == (-math.inf, queued[first : first + 6])
-        batcher.record_start(batch)
-
-    start_time, _ = batcher.plan_batch([make_job()], 1, 1.0)
-    assert start_time == 1 + MAX_WAIT_SECONDS
 
 
 def test_job_with_a_priority_starts_the_queued_ones() -> None:

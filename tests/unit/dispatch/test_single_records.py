@@ -4,37 +4,24 @@ import math
 from functools import partial
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import COMPLETE, RequestOptions, Verdict
-from ensemble_runtime.dispatch.transforms.leases import ItemFormat, ItemLease, TaskResult
+from ensemble_runtime.dispatch.transforms.leases import ItemFormat, ItemLease
 from ensemble_runtime.dispatch.transforms.record_scheduler import RecordScheduler
 from ensemble_runtime.dispatch.transforms.tasks import WorkerConnection
-from ensemble_runtime.gateway.items.record_parser import RecordParser
-from ensemble_runtime.gateway.items.result_encoder import ResultEncoder
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_channel import Answered, Dropped, Opened, encode_frame
 from ensemble_runtime.workers.transform.pace import Pace
 
 CLIENTS = 8
-TEXT = {"datatype": "BYTES", "shape": [], "maxBytes": 2**24}
-RESULTS = {
-    "float": ({"datatype": "FP32", "shape": []}, np.array(0.1, "f4")),
-    "null": ({"datatype": "FP64", "shape": [2]}, np.array([np.nan, 2.0])),
-    "integer": ({"datatype": "INT64", "shape": []}, np.array(2**60 + 1)),
-    "flags": ({"datatype": "BOOL", "shape": [-1, 2], "maxLength": 8}, np.array([[True, False]])),
-    "empty": ({"datatype": "FP64", "shape": [-1], "maxLength": 8}, np.zeros(0)),
-    "text": (TEXT, np.array('"é"'.encode(), object)),
-    "json": (TEXT | {"encoding": "JSON"}, np.array(b'{"a":[null]}', object)),
-}
 
 
-def build_config(names=("float",), kind="CPU", **options):
+def build_config(kind="CPU", **options):
     tensors = [{"name": "x", "datatype": "FP64", "shape": [1]}]
     table = tensors[0] | {"columns": ["a"], "columnTypes": ["Float"]}
-    outputs = [{"name": name, **RESULTS[name][0]} for name in names]
+    outputs = [{"name": "float", "datatype": "FP32", "shape": []}]
     options |= {"inputs": [table], "outputs": outputs}
     files = {"functions": {"uri": "file:///functions.zip"}}
     device = {"name": "device", "kind": kind, "type": "cpu-1", "memoryBytes": 1}
@@ -242,18 +229,3 @@ def test_worker_holds_less_of_a_slower_function(seconds, held_tasks, task_record
     pace = Pace(shares_calls=False, is_vectorized=False, can_queue=True)
     pace.record(seconds, tasks=1, records=1)
     assert (pace.held_tasks, pace.task_records) == pytest.approx((held_tasks, task_records), rel=0.1)
-
-
-@pytest.mark.parametrize("named_results", [False, True])
-@pytest.mark.parametrize("names", [*zip(RESULTS), tuple(RESULTS)], ids="-".join)
-def test_shortened_response_equals_the_general_one(names, named_results):
-    config = build_config(names, namedResults=named_results)
-    request = RecordParser(config, 8).parse_v1(b'{"id": "7", "instances": [{"a": 1}]}')
-    encoder = ResultEncoder(config, None, "revision")
-    lease = make_lease(config)
-    lease.accepts_whole_results = encoder.can_return_whole_results(request)
-    lease.results[0] = TaskResult({name: RESULTS[name][1] for name in names})
-
-    shortened = encoder.encode_plain(request, lease)
-
-    assert shortened.serialize(True) == encoder.encode(request, COMPLETE, lease).serialize(True)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.transforms.base import InvalidItemError
-from ensemble_runtime.workers.transform.guard import MergeGuard
+from ensemble_runtime.transforms.merge_guard import MergeGuard
 
 INPUTS = {"x": np.array([[1.0, np.nan], [2.0, 5.0], [9.0, np.inf]])}
 TICKS = itertools.count()

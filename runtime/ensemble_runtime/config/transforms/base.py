@@ -113,8 +113,6 @@ class TransformOptions(Schema):
     """Whether a call of a `BatchTransform` takes milliseconds even for one row. Requests then wait to share it."""
     collected_rows: ClassVar[int] = 64
     """With `has_expensive_calls`: the rows that spread the fixed costs of a call, and that therefore wait no longer."""
-    overlaps_batches: ClassVar[bool] = False
-    """With `has_expensive_calls`: whether each worker may have a small batch in flight, and not only one of them."""
     estimates_later_transforms: ClassVar[bool] = False
     """Whether its limits bound the work of the later transforms, so that `estimate_item_bytes` includes theirs."""
 

@@ -35,7 +35,6 @@ class FunctionsOptions(TransformOptions):
     optional_files = (*OLD_FUNCTIONS_ROLES, ORIGINALS_ROLE, PROJECT_ROLE, *LARGE_FILE_ROLES)
     runs_code = True
     has_expensive_calls = True
-    overlaps_batches = True
 
     inputs: tuple[ItemSpec, ...] = Field(min_length=1, max_length=64, description="The inputs of a record.")
     outputs: tuple[ItemSpec, ...] | None = Field(

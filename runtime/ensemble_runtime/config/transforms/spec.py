@@ -13,9 +13,9 @@ from ensemble_runtime.config.combination import Combination, FieldError
 from ensemble_runtime.config.formats import FILE_FORMAT
 from ensemble_runtime.config.member import Member, ModelSource, Pin, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
-from ensemble_runtime.config.rules import TRANSFORM_RULE
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.serving import Serving
-from ensemble_runtime.config.stacking import request_inputs
+from ensemble_runtime.config.stacking import is_stacked, request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.padding import check_padding
@@ -180,9 +180,12 @@ def list_varying_keys(ensemble: Transformable, output: str) -> list[tuple[str, .
 
 
 def runs_records(ensemble: Transformable) -> bool:
-    """Return whether the only transform is a `RecordTransform`: saved functions whose tasks are single records."""
-    options = find_functions_options(ensemble)
-    return options is not None and not options.batched and len(ensemble.transforms or ()) == 1
+    """Return whether the only transform is a `RecordTransform`: saved functions, which get records as sent."""
+    return _is_saved_alone(ensemble.transforms or ())
+
+
+def _is_saved_alone(transforms: Sequence[TransformSpec]) -> bool:
+    return len(transforms) == 1 and transforms[0].type == FunctionsOptions.type_name
 
 
 def has_gpu_function(ensemble: Transformable) -> bool:
@@ -195,11 +198,21 @@ def has_gpu_function(ensemble: Transformable) -> bool:
 def can_run_in_place(ensemble: Transformable) -> bool:
     """Return whether the workers could compute the members themselves, because no setting needs the combiner."""
     options = find_functions_options(ensemble)
-    if options is None or not runs_records(ensemble) or not options.reads_members:
+    if options is None or not runs_records(ensemble) or ensemble.serving.quorum is not None:
         return False
-    needs_combiner = ensemble.combination.rule != TRANSFORM_RULE or ensemble.serving.quorum is not None
+    has_rule = rule_traits(ensemble.combination.rule).combines
+    if has_rule == options.reads_members or (has_rule and not _has_plain_rule(ensemble)):
+        return False
     needs_processes = any(member.partition is not None for member in ensemble.members)
-    return not needs_combiner and not needs_processes and ensemble.serving.hosting is Hosting.PER_CELL
+    return not needs_processes and ensemble.serving.hosting is Hosting.PER_CELL
+
+
+def _has_plain_rule(ensemble: Transformable) -> bool:
+    """Return whether all members compute each row at once, and the rule combines each output by itself."""
+    combination = ensemble.combination
+    if combination.cascade is not None or rule_traits(combination.rule).per_row or is_stacked(ensemble.inputs):
+        return False
+    return not any(member.shadow for member in ensemble.members)
 
 
 def has_postprocess(ensemble: Transformable) -> bool:
@@ -219,7 +232,7 @@ def count_transform_workers(transforms: Sequence[TransformSpec] | None, serving:
     if not transforms:
         return 0
     # With a second worker, small items need not share an interpreter with a large one.
-    default = serving.gateway_count * (1 if is_batched(transforms) else 2)
+    default = serving.gateway_count * (1 if is_batched(transforms) and not _is_saved_alone(transforms) else 2)
     return max(serving.transform_workers or default, serving.gateway_count)
 
 

@@ -22,13 +22,7 @@ from ensemble_runtime.shm.arena import Arena
 def _derive_transform_limits(config: RuntimeConfig) -> CollectionLimits:
     options = [transform.parse_options() for transform in config.transforms or ()]
     expensive = [each for each in options if each.has_expensive_calls]
-    large_batch_rows = max(each.collected_rows for each in expensive)
-    if not all(each.overlaps_batches for each in expensive):
-        return CollectionLimits(large_batch_rows)
-
-    # Further batches would pay the fixed costs in the same worker, which costs more than their overlap gains.
-    workers = math.ceil(config.transform_worker_count / config.serving.gateway_count)
-    return CollectionLimits(large_batch_rows, batches=workers)
+    return CollectionLimits(max(each.collected_rows for each in expensive))
 
 
 class JobCollector(RequestCollector):

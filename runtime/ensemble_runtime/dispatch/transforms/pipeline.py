@@ -88,7 +88,7 @@ class TransformDispatcher:
         if _has_sliced_requests(config):
             task_items = self.schedulers[0].slice_rows
             self.max_items = MAX_TABLE_ROWS  # the arena holds only a slice
-        elif runs_records(config):
+        elif runs_records(config) and not self._is_batched:
             self.max_items = MAX_TABLE_ROWS  # a record holds rows only during a call of cells
         self._format = ItemFormat(self.signature, is_batched=self._is_batched, task_items=task_items)
 

@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
+from ensemble_runtime.combine.disagreement import SIGNAL_OUTPUTS
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.collection_limits import can_group_records, has_plain_requests
@@ -43,6 +44,7 @@ from ensemble_runtime.shm.transform_channel import (
     Reply,
     Run,
 )
+from ensemble_runtime.transforms.chain import count_rows
 
 _WATCH_SECONDS = 0.01
 """One timer watches all deadlines and workers, because a timer for each request costs more than passing it on."""
@@ -85,6 +87,8 @@ class RecordScheduler(TaskScheduler):
         self._gateway = gateway
         self._latest_job: Job | None = None
         self._is_watching = False
+        self._weighted_config: RuntimeConfig | None = None
+        self._weights: tuple[float, ...] = ()
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -99,7 +103,9 @@ class RecordScheduler(TaskScheduler):
     ) -> None:
         """See `TaskScheduler.submit`."""
         job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
-        if lease.body is None:
+        if lease.body is None and self._is_batched and not lease.records:
+            _add_slices(job)
+        elif lease.body is None:
             job.records = lease.records or lease.list_task_inputs()
         self.jobs[lease] = job
         self._latest_job = job
@@ -214,15 +220,27 @@ class RecordScheduler(TaskScheduler):
         for job in jobs:
             lease = job.lease
             needs_own_rows = self._needs_own_rows(job)
-            task = self._take_task(job, 1 if needs_own_rows else self._table.task_records[worker.worker])
+            task_records = 1 if needs_own_rows else self._table.task_records[worker.worker]
+            task = self._take_task(job, lease.task_items if self._is_batched else task_records)
             task.number = next(self._numbers)
             task.worker = worker
             worker.tasks[task.number] = task
-            wanted = name_member_outputs(job) if job.options.individually and not self._keeps_outputs else job.wanted
-            max_rows = self._window.group_rows
-            settings = _list_settings(wanted, lease.writes_json, lease.keeps_records, needs_own_rows, max_rows)
-            entries.append((task.number, task.first_item, task.source, settings))
+            entries.append((task.number, task.first_item, task.source, self._describe_request(job, needs_own_rows)))
         worker.send(Run(entries))
+
+    def _describe_request(self, job: Job, needs_own_rows: bool) -> tuple[Any, ...]:
+        lease = job.lease
+        wanted = job.wanted
+        if job.options.individually and not (self._keeps_outputs and self._has_cells):
+            wanted = name_member_outputs(job)
+        if job.options.disagreement and not self._has_cells:
+            wanted = wanted.union(SIGNAL_OUTPUTS)
+        config = job.pipeline.config
+        if config is not self._weighted_config:
+            self._weighted_config = config
+            self._weights = tuple(member.weight for member in config.members)
+        max_rows = lease.task_items if self._is_batched else self._window.group_rows
+        return _list_settings(wanted, lease.writes_json, lease.keeps_records, needs_own_rows, max_rows, self._weights)
 
     def _take_task(self, job: Job, max_records: int) -> Task:
         """Return the next task of a queued request, whose turn then ends."""
@@ -279,6 +297,7 @@ class RecordScheduler(TaskScheduler):
         lease.records = opened.records
         job.records = opened.records
         job.next_item = opened.taken
+        lease.task_items = min(lease.task_items, opened.taken)  # arrays of different shapes share no batch
         task.source = list(opened.records[: opened.taken])
         if opened.taken < opened.size and not self._has_ended(task):
             self._queue.add(job)
@@ -300,7 +319,7 @@ class RecordScheduler(TaskScheduler):
             lease.texts[task.first_item] = answered.texts
             size += sum(map(len, answered.texts))
         for row, tensors in enumerate(answered.tensors or ()):
-            lease.results[task.first_item + row] = result = read_result(task, tensors, is_batched=False)
+            lease.results[task.first_item + row] = result = read_result(task, tensors, is_batched=self._is_batched)
             size += result.size
         if not job.options.is_background:
             for row, member, column in answered.unknown_categories:
@@ -439,6 +458,13 @@ class RecordScheduler(TaskScheduler):
         else:
             message = "the function has crashed its worker; see the server log"
             self._end_job(task.job, Outcome(Verdict.TRANSFORM_FAILED, {}, message=message, item=item))
+
+
+def _add_slices(job: Job) -> None:
+    """Create the tasks of a request whose tensors batched preprocessing takes as they are."""
+    for index, inputs in enumerate(job.lease.list_task_inputs()):
+        job.tasks.append(Task(0, job, index * job.lease.task_items, source=[inputs], count=count_rows(inputs)))
+    job.unstarted.extend(job.tasks)
 
 
 def _get_sharing_key(job: Job) -> object:

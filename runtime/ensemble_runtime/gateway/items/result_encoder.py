@@ -1,7 +1,7 @@
 """Encodes the results of saved functions.
 
-The workers of record functions write the JSON themselves. Batched functions return tensors, and the JSON of the results
-that no tensor holds.
+The workers write the JSON themselves. If another transform follows the functions, they return tensors, and the JSON of
+the results that no tensor holds.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ from ensemble_runtime.gateway.response import Response, json_response
 from ensemble_runtime.transforms.base import Tensors, take_row
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
-from ensemble_runtime.util.wire_elements import measure_elements
 
-_MAX_INLINE_BYTES = 2**12
 _MAX_INLINE_TEXT_BYTES = 2**14
 
 
@@ -38,7 +36,6 @@ class ResultEncoder(ItemEncoder):
         super().__init__(config, regions, revision)
         functions = find_functions_options(config)
         self._names_only_output = functions is not None and functions.named_results and len(self._specs) == 1
-        self._has_converted_outputs = bool(self._media_types) or any(self._is_bf16)
         self._runs_records = runs_records(config)
         self._latest_outputs: tuple[RequestedOutput, ...] | None = None
         self._takes_whole_results = False
@@ -64,10 +61,6 @@ class ResultEncoder(ItemEncoder):
         items = cast(ItemLease, lease)
         if items.writes_json:
             return self._join_texts(request, items)
-        if request.rows == 1 and items.accepts_whole_results and not request.hint:
-            result = self._dump_record(request, items)
-            if result is not None:
-                return self._build_plain_response(request, b"[%b]" % result)
         return None if self._joins_results(request, lease) else super().encode_plain(request, lease)
 
     def _join_texts(self, request: InferRequest, lease: ItemLease) -> Response | None:
@@ -80,24 +73,6 @@ class ResultEncoder(ItemEncoder):
         if request.id:
             return self._build_plain_response(request, b"[%b]" % b",".join(texts))
         return json_response(b'{"predictions":[%b]%b' % (b",".join(texts), self._plain_suffix))
-
-    def _dump_record(self, request: InferRequest, lease: ItemLease) -> bytes | None:
-        """Return the JSON of a request's only result, or None if it is large or needs a conversion."""
-        is_columnar = request.v1_key != "predictions"
-        (batch,) = lease.list_result_batches()
-        if is_columnar or WHOLE_RESULT in batch or self._has_converted_outputs:
-            return None
-        values = {}
-        for choice in request.outputs:
-            rows = batch[choice.name]
-            if choice.is_flattened or choice.label or measure_elements(rows) > _MAX_INLINE_BYTES:
-                return None
-            if choice.name in self._json_outputs:
-                values[choice.name] = orjson.Fragment(bytes(rows[0]))
-            else:
-                values[choice.name] = orjson.Fragment(v1.dump_rows(rows)[1:-1])
-        has_names = len(values) > 1 or self._names_only_output
-        return orjson.dumps(values if has_names else values.popitem()[1])
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """See `ResponseEncoder.needs_thread`."""

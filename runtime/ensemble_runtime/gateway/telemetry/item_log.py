@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -35,7 +36,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs, runs_records
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Lease, Outcome, RequestOptions
-from ensemble_runtime.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.gateway.telemetry import record_columns
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.prediction_log import (
@@ -53,6 +54,7 @@ from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.tables.column_values import RowIds, spell_id
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.sent_records import unpack_record
+from ensemble_runtime.transforms.base import Tensors, add_batch_axis
 
 _MAX_VALUE_BYTES = 256 << 10
 """The log has only the digest of a larger file or variable-size tensor."""
@@ -170,7 +172,7 @@ class ItemLogger(PredictionLogger):
         items.keeps_records = True
         row_outputs = _RowOutputs(self._config, self._capacity)
         if self._keeps_outputs:
-            items.on_predicted = row_outputs.watch
+            items.on_predicted = None if self._config.in_place else row_outputs.watch
             options = replace(options, individually=True)
 
         def on_outcome(outcome: Outcome) -> None:
@@ -223,12 +225,17 @@ class ItemLogger(PredictionLogger):
         records = [unpack_record(packed)[0] for packed in lease.records]
         all_row_ids = request.row_ids or self._read_row_ids(records)
         sent_inputs = (record_columns.view_inputs(record, self._input_specs) for record in records)
+        task_starts = sorted(lease.results)
+        step = 1 if records else lease.task_items
         for index, inputs in enumerate(sent_inputs if records else lease.list_task_inputs()):
-            first_item = index * lease.task_items
-            rows = min(lease.task_items, lease.rows - first_item)
-            views = self._fill_columns(self._results, record_columns.view_results(lease.results[first_item].outputs))
-            views += self._fill_columns(self._inputs, inputs)
-            copied = row_cells.get(first_item, [])
+            first_item = index * step
+            rows = min(step, lease.rows - first_item)
+            task_start = task_starts[bisect_right(task_starts, first_item) - 1]
+            own_rows = slice(first_item - task_start, first_item - task_start + rows)
+            views = self._view_result(lease.results[task_start], own_rows)
+            has_batch_axis = self._is_batched and not records
+            views += _fill_columns(self._inputs, inputs if has_batch_axis else add_batch_axis(inputs))
+            copied: Cells = [None if cell is None else cell[own_rows] for cell in row_cells.get(task_start, [])]
             row_ids = all_row_ids[first_item : first_item + rows]
             sample = replace(request, rows=rows, tensors=copied + views, first_row=first_item, row_ids=row_ids)
             size += sample.size
@@ -245,11 +252,22 @@ class ItemLogger(PredictionLogger):
             return tuple(spell_id(record.get(name)) for record in records)
         return ()
 
-    def _fill_columns(self, values: list[_ValueColumns], tensors: Mapping[str, NDArray[Any]]) -> Cells:
-        cells: Cells = []
-        for value in values:
-            tensor = tensors.get(value.spec.name)
-            if tensor is not None and not self._is_batched:
-                tensor = tensor[np.newaxis]
-            cells += value.fill(tensor)
-        return cells
+    def _view_result(self, result: TaskResult, rows: slice) -> Cells:
+        """Return the cells for some items of a task, unless `_RowOutputs` has copied them from the arena."""
+
+        def select(outputs: Tensors) -> Tensors:
+            batch = outputs if self._is_batched else add_batch_axis(outputs)
+            return {name: values[rows] for name, values in batch.items()}
+
+        config = self._config
+        if not (self._keeps_outputs and config.in_place):
+            return _fill_columns(self._results, record_columns.view_results(select(result.outputs)))
+        sources = [result.outputs, *(result.member_outputs[member.name] for member in config.members)]
+        return [outputs[spec.name] for outputs in map(select, sources) for spec in config.outputs]
+
+
+def _fill_columns(values: list[_ValueColumns], tensors: Tensors) -> Cells:
+    cells: Cells = []
+    for value in values:
+        cells += value.fill(tensors.get(value.spec.name))
+    return cells

@@ -25,8 +25,8 @@ from ensemble_runtime.shm.transform_channel import (
 )
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.merge_guard import MergeGuard, copy_tensors
 from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError
-from ensemble_runtime.workers.transform.guard import MergeGuard, copy_tensors
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _MERGED_FAILURE = TransformError("one of several merged requests has failed")

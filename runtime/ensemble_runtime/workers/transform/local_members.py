@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from ensemble_runtime.transforms.base import Array, Tensors, TransformError
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import CallSample, MemberCall, Place
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
+from ensemble_runtime.workers.transform.local_rule import LocalRule
 from ensemble_runtime.workers.transform.place_selection import PlaceSelection
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -55,6 +56,12 @@ class LocalMembers(GuardedMembers):
         self._input_names = [spec.name for spec in config.inputs]
         self._selections: dict[tuple[str, int], PlaceSelection] = defaultdict(PlaceSelection)
         self._unknown_categories: dict[int, list[tuple[str, str]]] = {}
+        self._get_rule = lru_cache(partial(LocalRule, config))
+        self._rule: LocalRule | None = None
+
+    def set_rule(self, weights: tuple[float, ...], wanted: frozenset[str]) -> None:
+        """Combine the outputs of further calls with these weights; see `LocalRule`."""
+        self._rule = self._get_rule(weights, wanted)
 
     def begin(self) -> None:
         """See `GuardedMembers.begin`."""
@@ -90,7 +97,8 @@ class LocalMembers(GuardedMembers):
         if self._has_own_methods:
             return self._try_members(call)
         with self._session.pause_group_timer():
-            return self._run_members(call)
+            outputs = self._run_members(call)
+        return outputs if self._rule is None else self._rule.apply(outputs)
 
     def _try_members(self, call: MemberCall) -> Tensors:
         """An export may fail where its model does not, and the function may catch the model's own exception."""

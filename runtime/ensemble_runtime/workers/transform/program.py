@@ -7,21 +7,27 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ensemble_runtime.backends.base import Model
+from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import Member, ModelFormat
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import runs_records
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota, trim_heap
 from ensemble_runtime.devices.threads import limit_program_threads, limit_threads
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.versions import LiveVersion
+from ensemble_runtime.storage.cache import verified_path
 from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.records import find_predict_function
 from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.verification.rule import check_rule
 from ensemble_runtime.workers.prediction_process import create_instance
 from ensemble_runtime.workers.transform.gpu import bind_worker
+from ensemble_runtime.workers.transform.local_rule import LocalRule
 
 
 @dataclass(frozen=True)
@@ -73,7 +79,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     """Load, tune and check the members of a version that runs in place, as a prediction process would.
 
     Raises:
-        EnsembleError: A member cannot be loaded, or differs from the samples.
+        EnsembleError: A member cannot be loaded, or it or the rule differs from the samples.
     """
     version = program.version
     config = version.config
@@ -89,6 +95,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
         view.tuning_caches[cell].may_postpone = program.is_provisional
         view.tuning_caches[cell].postpones_all = os.environ.get(PROVISIONAL_VARIABLE) == TUNE_ON_DEMAND
 
+    _check_rule(version)
     names = _select_members(program)
     if program.is_provisional:
         for member in config.members:
@@ -99,6 +106,15 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
     trim_heap()  # the engines that were only tried
     return Program(version, program.chain, {name: instance.model(cells[name]) for name in names})
+
+
+def _check_rule(version: LiveVersion) -> None:
+    """Compare the rule with the samples file, as a combiner would."""
+    config = version.config
+    if rule_traits(config.combination.rule).combines and SAMPLES_KEY in version.models:
+        rule = LocalRule(config, [member.weight for member in config.members])
+        samples = read_samples(verified_path(version.models[SAMPLES_KEY]), max_requests=0)
+        check_rule(rule.combine_values, config, samples, None)
 
 
 def can_share_members(program: Program) -> bool:

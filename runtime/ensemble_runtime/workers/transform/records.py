@@ -22,8 +22,9 @@ from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.functions.layout import TokenPadding
-from ensemble_runtime.functions.records import RecordArguments
-from ensemble_runtime.functions.transform import RecordFailure, RequestOutcome, SavedRecordFunctions
+from ensemble_runtime.functions.records import Items, RecordArguments
+from ensemble_runtime.functions.tables import get_table_key
+from ensemble_runtime.functions.transform import BatchResult, RecordFailure, RequestOutcome, SavedRecordFunctions
 from ensemble_runtime.shm.transform_channel import (
     Answered,
     Dropped,
@@ -59,6 +60,8 @@ class _OpenTask:
     number: int
     first_item: int
     records: Sequence[RecordArguments]
+    count: int
+    """One element of `records` may hold all the tensors of a batch."""
 
 
 class RecordRunner:
@@ -78,6 +81,8 @@ class RecordRunner:
         self._table = table
         self._worker = session.worker
         self._keeps_outputs = keeps_outputs(config)
+        self._is_batched = transform.options.batched
+        self._has_rule = not transform.options.reads_members
         self._has_gpu = config.has_gpu_workers
         self._commands = flatten.from_iterable(session.receive())
         self._requests = RequestReader(list(map(str, transform.layout.record.names)))
@@ -143,7 +148,7 @@ class RecordRunner:
             task = self._open(number, first_item, source, settings)
             if task is not None:
                 opened.append(task)
-                count += len(task.records)
+                count += task.count
         if opened:
             self._table.items[self._worker] += count
             self._begin(opened, count, settings)
@@ -159,10 +164,12 @@ class RecordRunner:
             self._session.hold(Dropped(number))
             return None
         if isinstance(source, list):
-            return _OpenTask(number, first_item, list(map(self._read_item, source)))
+            records = list(map(self._read_item, source))
+            return _OpenTask(number, first_item, records, sum(record.count for record in records))
         assert isinstance(source, bytes)
         try:
-            return _OpenTask(number, 0, self._open_body(number, source, settings))
+            records = self._open_body(number, source, settings)
+            return _OpenTask(number, 0, records, len(records))
         except DataError as error:
             self._session.hold(Failed(number, InvalidItemError(error.message)))
         except RecursionError:
@@ -173,14 +180,14 @@ class RecordRunner:
         if isinstance(item, bytes):
             return self._transform.reader.read(*unpack_record(item))
         assert isinstance(item, Mapping)
-        return self._transform.read_tensors(item)
+        return Items(self._transform.layout.record, item) if self._is_batched else self._transform.read_tensors(item)
 
     def _open_body(self, number: int, body: bytes, settings: RecordSettings) -> list[RecordArguments]:
         """Return the first records of a request. The gateway gets the others back, for any worker."""
         records, params, request_id, is_columnar = self._requests.read(body, MAX_TABLE_ROWS)
         if params is not None and not self._transform.takes_params:
             raise DataError(_NO_PARAMS)
-        limit = 1 if settings.needs_own_rows else self._pace.task_records
+        limit = self._limit_task(records, settings)
         if len(records) > limit or settings.keeps_records:
             packed = [pack_record(record, params) for record in records]
             self._session.send(Opened(number, len(records), request_id, is_columnar, packed, min(limit, len(records))))
@@ -188,17 +195,25 @@ class RecordRunner:
             self._session.hold(Opened(number, len(records), request_id, is_columnar, (), len(records)))
         return [self._transform.reader.read(record, params) for record in records[:limit]]
 
+    def _limit_task(self, records: Sequence[dict[str, Any]], settings: RecordSettings) -> int:
+        """Return the most records of a request in one task."""
+        if not self._is_batched:
+            return 1 if settings.needs_own_rows else self._pace.task_records
+        reader = self._transform.reader
+        is_ragged = bool(reader.layout.leaves) and len({get_table_key(reader.read(record)) for record in records}) > 1
+        return 1 if is_ragged else settings.max_rows
+
     def _begin(self, tasks: Sequence[_OpenTask], count: int, settings: RecordSettings) -> None:
         members = self._members
         members.begin()
         if isinstance(members, CellMembers):
-            members.owners = [
-                (task.number, task.first_item + row) for task in tasks for row in range(len(task.records))
-            ]
+            members.owners = [(task.number, task.first_item + row) for task in tasks for row in range(task.count)]
             members.max_rows = settings.max_rows
-            members.hands_over = self._keeps_outputs and count == 1
+            members.hands_over = self._keeps_outputs and len(tasks) == 1 and (count == 1 or self._is_batched)
             has_member_outputs = any(map(is_member_output, settings.wanted))
             members.reads_members = self._transform.options.reads_members or has_member_outputs
+        elif self._has_rule and isinstance(members, LocalMembers):
+            members.set_rule(settings.weights, settings.wanted)
 
     def _create_settings(self, fields: tuple[Any, ...]) -> tuple[RecordSettings, RunContext]:
         settings = RecordSettings(*fields)
@@ -217,7 +232,7 @@ class RecordRunner:
                 self._session.hold(*(Dropped(task.number) for task in tasks[index:]))
                 return
             self._session.hold(self._describe_outcome(task, position, outcome))
-            position += len(task.records)
+            position += task.count
             if self._has_gpu and isinstance(outcome, RecordFailure):
                 self._session.send_held()
                 check_context()
@@ -235,9 +250,13 @@ class RecordRunner:
         members = self._members
         if isinstance(members, CellMembers) and members.hands_over:
             return Answered(task.number, None, None, ())
+        categories = members.take_unknown_categories(position, task.count)
+        if isinstance(outcome, BatchResult):
+            batches = None if outcome.tensors is None else [outcome.tensors]
+            return Answered(task.number, outcome.texts, batches, categories)
         texts = None if outcome[0].text is None else [result.text for result in outcome]
         tensors = None if outcome[0].tensors is None else [result.tensors for result in outcome]
-        return Answered(task.number, texts, tensors, members.take_unknown_categories(position, len(outcome)))
+        return Answered(task.number, texts, tensors, categories)
 
 
 def _list_paddings(transform: SavedRecordFunctions) -> list[TokenPadding]:
