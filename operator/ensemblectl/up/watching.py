@@ -17,7 +17,15 @@ from ensemble_operator.manifests.resources import get_cell_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge
-from ensemble_runtime.config.updates import InPlaceChange, Update, UpdatePhase, UpdateState, Version, check_in_place
+from ensemble_runtime.config.updates import (
+    InPlaceChange,
+    Update,
+    UpdatePhase,
+    UpdateState,
+    Version,
+    check_in_place,
+    explain_unavailable_analysis,
+)
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemblectl.client.server import API_KEY_VARIABLE, auth_headers
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
@@ -122,6 +130,10 @@ class ManifestWatcher:
         if self._change is not None and (self._change.config, self._change.analysis) == (config, analysis):
             return
         self._abort()
+        obstacle = None if analysis is None else explain_unavailable_analysis(self._config, config)
+        if obstacle is not None:
+            note(f"not applied: {obstacle}; remove `rollout.analysis` to apply it without one; {kept}")
+            return
         if Version.of(config, self._current.id) == self._current:
             if is_edited:
                 note(f"nothing to apply; {kept}")

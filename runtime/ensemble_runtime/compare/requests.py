@@ -68,6 +68,18 @@ class ClockUse:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordCosts:
+    """What `save` has measured for functions that no profile may run."""
+
+    seconds: float
+    """The CPU time of a record, without its models."""
+    rows: float
+    """The rows that each member gets for a record, on average."""
+    memory_bytes: int = 0
+    """What the records have added to the memory of the loaded program."""
+
+
+@dataclass(frozen=True, slots=True)
 class Provenance:
     """The steps that the stored requests apply to; see `verification.digests`."""
 
@@ -75,6 +87,16 @@ class Provenance:
     saved_ensemble: str | None = None
     """Only if the results are those of the user's own objects. Otherwise they are no independent reference."""
     clock: ClockUse = ClockUse()
+    synthetic: tuple[int, ...] | None = None
+    """The positions of the requests that `save` has invented. It is None if the file does not record them."""
+    costs: RecordCosts | None = None
+    """Only for functions with side effects."""
+
+    def may_be_synthetic(self, position: int) -> bool:
+        """Return whether a request may not be the user's. The first one always is."""
+        if self.synthetic is None:
+            return self.saved_ensemble is not None and position > 0
+        return position in self.synthetic
 
 
 def count_bytes(tensors: Tensors) -> int:

@@ -87,6 +87,11 @@ class Samples:
     requests: Sequence[StoredRequest] = ()
     provenance: Provenance = field(default_factory=Provenance)
 
+    def list_real_requests(self) -> list[StoredRequest]:
+        """Return the requests that are certainly the user's own."""
+        numbered = enumerate(self.requests)
+        return [request for position, request in numbered if not self.provenance.may_be_synthetic(position)]
+
 
 class _Version(BaseModel):
     version: int

@@ -12,7 +12,7 @@ from ensemble_runtime.config.combination import FieldError
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.records import has_scalar_keys, list_record_keys
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
-from ensemble_runtime.config.transforms.spec import Transformable, derive_request_signature
+from ensemble_runtime.config.transforms.spec import Transformable, derive_request_signature, has_side_effects
 from ensemble_runtime.config.verification import Verification
 
 BACKGROUND_KEY = "spec.explanation"
@@ -70,6 +70,10 @@ def find_obstacle(signature: ItemSignature) -> str | None:
 
 def check_explanation(ensemble: Transformable, explanation: Explanation | None) -> Iterator[FieldError]:
     """Yield an error if an ensemble enables explanations that it cannot have."""
-    obstacle = None if explanation is None else find_obstacle(derive_request_signature(ensemble))
+    if explanation is None:
+        return
+    obstacle = find_obstacle(derive_request_signature(ensemble))
+    if has_side_effects(ensemble):
+        obstacle = "an explanation runs synthetic records, and the saved functions have side effects"
     if obstacle is not None:
         yield ("explanation",), f"{obstacle}; remove the field"

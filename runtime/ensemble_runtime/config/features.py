@@ -16,7 +16,7 @@ from ensemble_runtime.config.combination import FieldError, select_cascade_rule
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.rules import RuleTraits, is_installed, rule_traits
-from ensemble_runtime.config.transforms.spec import Transformable
+from ensemble_runtime.config.transforms.spec import Transformable, has_side_effects
 
 _Path = tuple[str | int, ...]
 _Finder = Callable[[Transformable], Iterator[_Path]]
@@ -130,6 +130,9 @@ COMPUTED_OUTPUTS = Feature(
     "Detection, Label or Uncertainty outputs",
     _match_tensors(("outputs",), "kind", lambda spec: spec.kind is OutputKind.DETECTION or spec.is_derived),
 )
+SIDE_EFFECTS = Feature(
+    "functions with side effects", _match_field(("transforms", 0, "options", "sideEffects"), has_side_effects)
+)
 
 # -- the features that a user turns on ---------------------------------------------------------------------------------
 
@@ -160,6 +163,7 @@ EXCLUSIONS = (
     Exclusion(CASCADE, LEVELS, _NEEDS_LOWER_LEVELS),
     Exclusion(QUORUM, LEVELS, _NEEDS_LOWER_LEVELS),
     Exclusion(OPTIMIZE, LEVELS, "it runs each member alone, and higher levels need those below them"),
+    Exclusion(OPTIMIZE, SIDE_EFFECTS, "it runs each record many times"),
     Exclusion(PARTITION, LEVELS, "a split model receives all inputs, and not those of its level"),
     Exclusion(
         PER_ROW_RULE,

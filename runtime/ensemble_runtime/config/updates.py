@@ -26,7 +26,7 @@ from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.config.sizes import batches_in_flight
-from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, list_transform_files
+from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, has_side_effects, list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.errors import ManifestError
 
@@ -193,6 +193,13 @@ class InPlaceChange:
     def loaded_names(self) -> tuple[str, ...]:
         """All that is loaded, for messages."""
         return (*self.loads, "the transforms") if self.loads_transforms else self.loads
+
+
+def explain_unavailable_analysis(current: Transformable, candidate: Transformable) -> str | None:
+    """Return why two versions cannot be compared on live requests, or None if they can."""
+    if has_side_effects(current) or has_side_effects(candidate):
+        return "the saved functions have side effects, and an analysis would run each record again"
+    return None
 
 
 def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_starting: bool = False) -> InPlaceChange:

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, cast
 
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
-from ensemble_runtime.config.updates import UpdateState
+from ensemble_runtime.config.updates import UpdateState, explain_unavailable_analysis
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Lease, Pipeline
@@ -28,6 +28,12 @@ if TYPE_CHECKING:
     from ensemble_runtime.gateway.analysis import Mirror
 
 _POLL_SECONDS = 0.1
+
+
+def _can_mirror(versions: Versions) -> bool:
+    """A mirror runs each record again on both versions. Without one, an analysis never passes."""
+    assert versions.candidate is not None
+    return explain_unavailable_analysis(versions.current.config, versions.candidate.config) is None
 
 
 class VersionWatcher:
@@ -95,7 +101,7 @@ class VersionWatcher:
         if self._mirror is not None and self._mirror.key != key:
             self._mirror.stop()
             self._mirror = None
-        if self._mirror is None and key:
+        if self._mirror is None and key and _can_mirror(versions):
             self._mirror = self._create_mirror(versions)
         if has_new_background:
             self._start_explainer(versions.current)

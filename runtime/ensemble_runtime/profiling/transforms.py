@@ -19,11 +19,18 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.commands.profile_records import ItemFacts, TransformRecord
-from ensemble_runtime.compare.requests import StoredRequest
+from ensemble_runtime.compare.requests import RecordCosts, RowBatch, StoredRequest, count_bytes
 from ensemble_runtime.compare.samples import MAX_FILE_BYTES, read_samples
 from ensemble_runtime.config import Precision
+from ensemble_runtime.config.transforms.base import is_member_output
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
-from ensemble_runtime.config.transforms.spec import derive_request_signature, get_memory_budget, list_transform_files
+from ensemble_runtime.config.transforms.spec import (
+    derive_request_signature,
+    get_memory_budget,
+    has_side_effects,
+    list_transform_files,
+)
 from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
 from ensemble_runtime.devices.threads import limit_program_threads
 from ensemble_runtime.errors import DataError, EnsembleError
@@ -69,7 +76,7 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         for key, source in sources.items()
     }
     given = None if request.data is None else _read_items(request.data)
-    stored = _read_stored_requests(request, cache)
+    stored, costs = _read_stored_requests(request, cache)
     limit_program_threads()  # the CPU time would include threads that only spin
     before = read_process_memory()["VmRSS"]
     watch = ForkWatch()
@@ -80,14 +87,17 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     # Loading may have had a higher peak than a record has, but each forked worker adds that of its record.
     released = _reset_peak(loaded) if is_forked else 0
 
-    measurement = _measure_chain(chain, len(request.members), given, next(iter(stored), None))
-    if isinstance(chain.transforms[0], RecordTransform):
-        _run_largest_request(chain, stored)
+    if has_side_effects(request):
+        measurement = _describe_saved_costs(stored, costs)
+    else:
+        measurement = _measure_chain(chain, len(request.members), given, next(iter(stored), None))
+        if isinstance(chain.transforms[0], RecordTransform):
+            _run_largest_request(chain, stored)
 
     # A pod requests a memory budget as a whole, so the memory of the items would count twice.
     has_budget = get_memory_budget(request.transforms) is not None
     peak = loaded if has_budget else read_process_memory()["VmHWM"] + released
-    peak += _sum_reserved_bytes(chain.transforms)
+    peak += _sum_reserved_bytes(chain.transforms) + (0 if costs is None else costs.memory_bytes)
     unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
     facts = ItemFacts(item=measurement.item, itemBytes=measurement.item_bytes, files=unpinned)
     if is_forked:
@@ -137,21 +147,31 @@ class _Measurement:
     item_bytes: int = 0
 
 
-def _read_stored_requests(request: TransformProfileRequest, cache: Path) -> Sequence[StoredRequest]:
-    """Return the requests of the samples file, if they have the inputs of the signature."""
-    samples = find_saved_samples(request.transforms, request.verification)
-    if samples is None:
-        return ()
+def _read_stored_requests(
+    request: TransformProfileRequest, cache: Path
+) -> tuple[Sequence[StoredRequest], RecordCosts | None]:
+    """Return the user's requests in the samples file, if they have the inputs of the signature, and their costs."""
+    source = find_saved_samples(request.transforms, request.verification)
+    if source is None:
+        return (), None
     try:
-        file = fetch(samples.source, cache, max_bytes=MAX_FILE_BYTES)
-        requests = read_samples(file.path, max_requests=_MAX_REQUESTS).requests
+        file = fetch(source.source, cache, max_bytes=MAX_FILE_BYTES)
+        samples = read_samples(file.path, max_requests=_MAX_REQUESTS)
     except EnsembleError as error:  # `verify --write` must be able to replace a damaged file
         logger.warning("the transforms are profiled without the stored samples: %s", error)
-        return ()
+        return (), None
+    requests = samples.list_real_requests()
     specs = derive_request_signature(request).inputs
     if not requests or not requests[0].inputs.keys() >= {spec.name for spec in specs}:  # a file also has a name
-        return ()
-    return requests
+        return (), None
+    return requests, samples.provenance.costs
+
+
+def _describe_saved_costs(stored: Sequence[StoredRequest], costs: RecordCosts | None) -> _Measurement:
+    """Return what `save` has measured, because only a client's record may run functions with side effects."""
+    if costs is None:
+        return _Measurement("its functions have side effects", {1: 0.0})
+    return _Measurement("the records of `save`", {1: costs.seconds}, costs.rows, count_bytes(stored[0].inputs))
 
 
 def _take_first_item(chain: Chain, stored: StoredRequest) -> Tensors:
@@ -192,12 +212,16 @@ def _measure_calls(chain: Chain, transform: RecordTransform, stored: StoredReque
 
 
 def _measure_example(chain: Chain, members: int, stored: StoredRequest | None) -> _Measurement:
+    is_saved = isinstance(chain.transforms[0].options, FunctionsOptions)
+    if is_saved and stored is None:
+        return _Measurement("saved functions get no synthetic record, and `verification` has none", {1: 0.0})
     try:
         item = make_example_item(chain) if stored is None else _take_first_item(chain, stored)
         if item is not None:
             trim_heap()
             reset_peak_memory()  # the memory that generating the item took does not count
-            return _measure(chain, [item], members, f"a synthetic item ({_describe_item(chain, item)})")
+            origin = "a synthetic item" if stored is None else "a stored record"
+            return _measure(chain, [item], members, f"{origin} ({_describe_item(chain, item)})", stored)
         reason = "its input is a file"
     except (InvalidItemError, TransformError) as error:  # real items and outputs may work all the same
         logger.warning("the transforms are not profiled, because they fail on synthetic values: %s", error)
@@ -213,9 +237,13 @@ def _measure_data(chain: Chain, items: Sequence[Tensors], members: int) -> _Meas
         raise DataError(f"data: the transforms reject an item: {error}") from error
 
 
-def _measure(chain: Chain, items: Sequence[Tensors], members: int, description: str) -> _Measurement:
+def _measure(
+    chain: Chain, items: Sequence[Tensors], members: int, description: str, stored: StoredRequest | None = None
+) -> _Measurement:
     item_bytes = sum(values.nbytes for item in items for values in item.values()) // len(items)
     predictor = _SyntheticPredictor(chain, members)
+    if stored is not None and stored.batches:
+        predictor.use_stored_row(stored.batches[0])
     has_one_shape = len({tuple(values.shape for values in item.values()) for item in items}) == 1
     if chain.is_batched and has_one_shape:
         seconds = {size: _time_batches(chain, items, size, predictor) for size in _BATCH_SIZES}
@@ -233,6 +261,14 @@ class _SyntheticPredictor:
         self._chain = chain
         self._members = members
         self._outputs: dict[object, Tensors] = {}
+
+    def use_stored_row(self, batch: RowBatch) -> None:
+        """Return the real outputs of a batch's first row for all rows of its shapes."""
+        outputs = take_row(batch.outputs, 0)
+        if not self._chain.reads_members:
+            outputs = {name: values for name, values in outputs.items() if not is_member_output(name)}
+        shapes = tuple(batch.inputs[spec.name].shape[1:] for spec in self._chain.row_signature.inputs)
+        self._outputs[shapes] = outputs
 
     def __call__(self, inputs: Tensors, member: str | None = None) -> Tensors:
         rows = count_rows(inputs)

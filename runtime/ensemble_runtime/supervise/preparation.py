@@ -19,6 +19,7 @@ from ensemble_runtime.compare.samples import MAX_BYTES, MAX_FILE_BYTES, read_sam
 from ensemble_runtime.config import ModelSource, RuntimeConfig
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.config.updates import RestartRequiredError, has_new_transform_files, list_version_files
 from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.devices.binding import hide_gpus
@@ -160,7 +161,8 @@ def _check_kept_steps(arena: Arena, config: RuntimeConfig, new_files: Mapping[st
     files = {**current.models, **new_files}
     view = arena.at(replace(current, config=expand_config(config)))
     check_stored_outputs(view, OutputAccumulators(view, files), files)
-    if config.transforms and not has_new_transform_files(current.config, config):
+    keeps_transforms = config.transforms and not has_new_transform_files(current.config, config)
+    if keeps_transforms and not has_side_effects(config):
         from ensemble_runtime.transforms.registry import load_chain  # imported on demand
         from ensemble_runtime.verification.transforms import check_transforms
 

@@ -11,9 +11,10 @@ import dis
 import inspect
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import CodeType, FrameType
+from typing import Any
 
 _DATE_METHODS = frozenset({"now", "today", "utcnow"})
 _DATE_WORDS = ("now", "today")
@@ -29,6 +30,20 @@ _LIBRARIES = sys.stdlib_module_names | {
 # fmt: on
 
 
+@contextmanager
+def use_profile_function(function: Callable[[FrameType, str, Any], object]) -> Iterator[None]:
+    """Replace this thread's profile function within the block."""
+    outer = sys.getprofile()
+    sys.setprofile(function)
+    try:
+        yield
+    finally:
+        if outer is not None and hasattr(outer, "enable"):  # cProfile's object is not callable
+            outer.enable()
+        else:
+            sys.setprofile(outer)
+
+
 class ClockWatch:
     """Observes the code that runs in this thread."""
 
@@ -41,15 +56,8 @@ class ClockWatch:
     def observe(self, *, ignores_packages: bool = False) -> Iterator[None]:
         """Update `has_read_clock` within the block. Set `ignores_packages` if it imports installed packages."""
         self._ignores_packages = ignores_packages
-        outer = sys.getprofile()
-        sys.setprofile(self._handle_event)
-        try:
+        with use_profile_function(self._handle_event):
             yield
-        finally:
-            if outer is not None and hasattr(outer, "enable"):  # cProfile's object is not callable
-                outer.enable()
-            else:
-                sys.setprofile(outer)
 
     def _handle_event(self, frame: FrameType, event: str, argument: object) -> None:
         if event == "call" and frame.f_code not in self._seen:

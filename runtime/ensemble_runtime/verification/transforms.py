@@ -14,7 +14,7 @@ from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.config.transforms.spec import has_gpu_function
+from ensemble_runtime.config.transforms.spec import has_gpu_function, has_side_effects
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import VerificationError
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
@@ -99,6 +99,10 @@ class TransformCheck:
             for record, expected, actual in zip(records, values, replay.results[name], strict=True):
                 paired.add(record, expected, actual)
 
+    def skip(self, request: StoredRequest) -> None:
+        """Count the records of a request that does not run, so that later ones keep their positions."""
+        self._next_record += request.items
+
     def _add_calls(self, members: KnownOutputs, record: int) -> None:
         has_rounding = members.has_original_calls or not members.known_calls  # that of a model reaches the result
         if has_rounding and self._result_tolerance is tolerances.POSTPROCESSING:
@@ -156,6 +160,11 @@ def _choose_result_tolerance(chain: Chain) -> tolerances.Tolerance:
     return allow_decisions(get_tolerance(ensemble.members[0].precision, DeviceKind.GPU))
 
 
+def is_checked_on_requests(config: RuntimeConfig) -> bool:
+    """Return whether a replica runs stored requests through its transforms."""
+    return config.verification is not None and not has_side_effects(config)
+
+
 def check_transforms(
     chain: Chain,
     config: RuntimeConfig,
@@ -172,7 +181,7 @@ def check_transforms(
     Raises:
         VerificationError: A step differs, and does not read the clock.
     """
-    if config.verification is None:
+    if not is_checked_on_requests(config):
         return False
     if SAMPLES_KEY not in files:
         logger.warning("the transforms are unverified: only a pod that runs a model fetches the samples file")
@@ -190,7 +199,10 @@ def check_transforms(
     seconds = min(_RUN_SECONDS, config.serving.startup_timeout_ms / 1000 / 4)
     deadline = time.monotonic() + seconds
     cpu_deadline = math.inf
-    for request in samples.requests:
+    for position, request in enumerate(samples.requests):
+        if samples.provenance.may_be_synthetic(position):
+            check.skip(request)
+            continue
         check.add(request)
         if cpu_seconds is not None:
             cpu_deadline = min(cpu_deadline, time.process_time() + cpu_seconds)

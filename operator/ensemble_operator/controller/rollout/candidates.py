@@ -21,6 +21,7 @@ from ensemble_operator.manifests.revision import (
     hash_version,
 )
 from ensemble_runtime.config.updates import (
+    explain_unavailable_analysis,
     has_new_transform_files,
     list_fitted_files,
 )
@@ -67,7 +68,8 @@ def begin_rollout(
     if analysis is not None and (state.is_revert or _has_served(desired, list_served())):
         analysis = None
         state = state.update(is_revert=True)
-    obstacle = _check_specs(good, spec, desired.digests) or _check_pods(good, desired, pods)
+    obstacle = None if analysis is None else explain_unavailable_analysis(good.spec, spec)
+    obstacle = obstacle or _check_specs(good, spec, desired.digests) or _check_pods(good, desired, pods)
     # A revert must be stored as one before it proceeds, because that overwrites the evidence that it has served.
     if obstacle is not None and analysis is None and state.phase is None and not state.is_revert:
         return state.update(method=spec.rollout.strategy.value, phase=RolloutPhase.REPLACING, reason=obstacle)

@@ -65,6 +65,8 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("`postprocess` needs `outputs`; save the ensemble again")
         if self.batched and self.predict:
             raise ValueError("`batched` excludes `predict`; save the ensemble again")
+        if self.batched and self.side_effects:
+            raise ValueError("`sideEffects` excludes `batched`, which repeats records; save the ensemble again")
         if self.gpu is not None and not self.predict:
             raise ValueError("`gpu` needs `predict`; remove it")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)

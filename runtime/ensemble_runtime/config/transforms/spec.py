@@ -173,6 +173,12 @@ def find_functions_options(ensemble: Transformable) -> FunctionsOptions | None:
     return options if isinstance(options, FunctionsOptions) else None
 
 
+def has_side_effects(ensemble: Transformable) -> bool:
+    """Return whether the saved functions write or send something, so that only a client's record may run them."""
+    options = find_functions_options(ensemble)
+    return options is not None and options.side_effects
+
+
 def list_varying_keys(ensemble: Transformable, output: str) -> list[tuple[str, ...]]:
     """Return the parts of an output that no check compares; see `FunctionsOptions.list_varying_keys`."""
     options = find_functions_options(ensemble)

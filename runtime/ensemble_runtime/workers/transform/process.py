@@ -11,17 +11,25 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
-from ensemble_runtime.config.transforms.spec import keeps_outputs, runs_records
+from ensemble_runtime.config.transforms.spec import (
+    find_functions_options,
+    has_side_effects,
+    keeps_outputs,
+    runs_records,
+)
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
+from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.util.fork_safety import ForkWatch
-from ensemble_runtime.verification.transforms import check_transforms
+from ensemble_runtime.verification.transforms import check_transforms, is_checked_on_requests
 from ensemble_runtime.workers.transform.batches import BatchRunner
+from ensemble_runtime.workers.transform.check_process import CheckProcess
 from ensemble_runtime.workers.transform.gpu import warn_about_cpu
 from ensemble_runtime.workers.transform.items import ItemRunner
 from ensemble_runtime.workers.transform.program import (
@@ -53,8 +61,28 @@ def run_transform_worker(arena: Arena, doorbells: Doorbells, worker: int) -> int
     if version is None:  # it was withdrawn while this process started
         return 0
     with _publishing_errors(arena, worker):
-        program = load_transforms(version, prepare_process(arena, worker))
+        program = _load_checked_program(version, arena, worker)
     return _serve_with_own_members(program, arena, doorbells, worker)
+
+
+def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> Program:
+    """Load a version in this worker, and run its stored check if that is this worker's task."""
+
+    def load() -> Program:
+        return load_transforms(version, prepare_process(arena, worker))
+
+    if not _is_checking_worker(arena, worker) or not is_checked_on_requests(version.config):
+        return load()
+    if find_functions_options(version.config) is None:
+        program = load()
+        return replace(program, is_verified=_check_program(program))
+
+    check = CheckProcess(lambda: _check_program(load()))
+    if version.config.has_gpu_workers:  # the plan has no GPU memory for a further copy
+        is_verified = check.wait()
+        return replace(load(), is_verified=is_verified)
+    program = load()
+    return replace(program, is_verified=check.wait())
 
 
 def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> Callable[[int], int] | None:
@@ -84,10 +112,18 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all workers share
 
+    def check_in_child() -> bool:
+        watch.reopen_files()
+        return _check_program(program)
+
     def run_worker(worker: int) -> int:
         watch.reopen_files()
+        is_verified = False
+        if _is_checking_worker(arena, worker) and is_checked_on_requests(version.config):
+            with _publishing_errors(arena, worker):
+                is_verified = CheckProcess(check_in_child).wait()
         serve = _serve_program if shares_members else _serve_with_own_members
-        return serve(program, arena, doorbells, worker)
+        return serve(replace(program, is_verified=is_verified), arena, doorbells, worker)
 
     return run_worker
 
@@ -118,11 +154,9 @@ def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker:
     config = program.version.config
     if runs_records(config):
         _prepare_for_children()
-    # All workers of a set load the same files. One that restarts must not take a serving replica down.
-    if worker % table.count == 0 and not table.was_ready[worker]:
+    if _is_checking_worker(arena, worker):
         warn_about_cpu(config)
-        with _publishing_errors(arena, worker):
-            _check_program(program, arena)
+        _publish_verification(program, arena)
 
     link = doorbells.transforms[table.find_gateway(worker)]
     session = WorkerSession(arena, worker, link.connect(worker, os.getpid()))
@@ -136,18 +170,30 @@ def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker:
     return DISCONNECTED_EXIT_CODE
 
 
-def _check_program(program: Program, arena: Arena) -> None:
+def _is_checking_worker(arena: Arena, worker: int) -> bool:
+    """All workers of a set load the same files. One that restarts must not take a serving replica down."""
+    table = arena.transforms
+    return worker % table.count == 0 and not table.was_ready[worker]
+
+
+def _check_program(program: Program) -> bool:
     """Run the stored check. In place, it also covers the members that run on their own methods."""
     version = program.version
     config = version.config
     in_place = bool(config.in_place)
     seconds = _PROVISIONAL_CHECK_SECONDS if program.is_provisional and in_place else None
-    is_verified = check_transforms(
-        program.chain, config, version.models, cpu_seconds=seconds, runs_own_methods=in_place
-    )
-    if not in_place or config.verification is None:
+    return check_transforms(program.chain, config, version.models, cpu_seconds=seconds, runs_own_methods=in_place)
+
+
+def _publish_verification(program: Program, arena: Arena) -> None:
+    """Publish the state of the members that run on their own methods. Each loaded member has its own check."""
+    version = program.version
+    config = version.config
+    if has_side_effects(config):
+        logger.info("the functions are not checked, because they have side effects")
+    if not config.in_place or config.verification is None:
         return
-    state = VerificationState.VERIFIED if is_verified else VerificationState.UNVERIFIED
+    state = VerificationState.VERIFIED if program.is_verified else VerificationState.UNVERIFIED
     for member, cache in zip(config.members, arena.transforms.tuning_caches[version.worker_set], strict=True):
         if member.name not in program.models:
             cache.set_verification(state)

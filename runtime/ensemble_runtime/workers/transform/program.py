@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.compare.samples import read_samples
@@ -38,6 +38,8 @@ class Program:
     chain: Chain
     models: Mapping[str, Model] = field(default_factory=dict)
     """By name, the members that the worker computes itself."""
+    is_verified: bool = False
+    """Whether the stored check has compared any record."""
 
     @property
     def is_provisional(self) -> bool:
@@ -105,7 +107,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
         return program
     instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
     trim_heap()  # the engines that were only tried
-    return Program(version, program.chain, {name: instance.model(cells[name]) for name in names})
+    return replace(program, models={name: instance.model(cells[name]) for name in names})
 
 
 def _check_rule(version: LiveVersion) -> None:

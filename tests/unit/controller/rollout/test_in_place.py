@@ -580,7 +580,7 @@ class TransformBed(Bed):
     """Its ensemble has a profiled transform with the file OLD."""
 
     def __init__(self, worker_mib: int = 30, file: Body | None = None, **spec: object) -> None:
-        super().__init__(transforms=make_transforms(OLD, **file or {}), **spec)
+        super().__init__(**{"transforms": make_transforms(OLD, **file or {})} | spec)
         self.add_transform_profile(0.001, worker_mib)
         self.first_pods = self.pod_uids()
 
@@ -660,6 +660,23 @@ def test_status_names_why_new_transforms_need_new_pods(change, cause):
     bed.edit(NEW, **change)
     bed.settle()
     assert bed.rollout["phase"] == "AwaitingPromotion" and cause in bed.rollout["message"]
+
+
+def test_functions_with_side_effects_are_held_and_never_offered_for_an_analysis():
+    def make_functions(digest):
+        options = {"inputs": [{"name": "record", "datatype": "FP32", "shape": [2]}], "sideEffects": True}
+        file = {"uri": f"https://m/{digest}.zip", "sha256": digest}
+        return [{"type": "Functions", "options": options, "files": {"functions": file}, "allowCode": True}]
+
+    bed = TransformBed(rollout=ANALYSIS, transforms=make_functions(OLD))
+    bed.rows = 2000
+    bed.edit(transforms=make_functions(NEW))
+    bed.settle()
+    assert bed.rollout["phase"] == "AwaitingPromotion" and "side effects" in bed.rollout["message"]
+    assert [update.analysis for update in bed.updates()] == [None]
+    bed.command("promote")
+    bed.settle()
+    assert bed.rollout["phase"] in ("Replacing", "Complete")
 
 
 def test_second_set_of_workers_must_fit_into_the_pod():
