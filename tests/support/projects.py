@@ -55,12 +55,15 @@ class Project:
         return done.stderr
 
 
-def write_scaled_project(root: Path, slope: float) -> Project:
-    """Write, or retrain, a project with two folds and a large table that no training changes."""
+def write_scaled_project(root: Path, slope: float, *, has_log: bool = False) -> Project:
+    """Write, or retrain, a project with two folds and a large table that no training changes.
+
+    Its log is a side effect, which rules out a live analysis.
+    """
     project = Project(root)
     project.write(
         {
-            "infer.py": """
+            "infer.py": f"""
                 import glob, pickle, time
                 import numpy as np
 
@@ -68,10 +71,11 @@ def write_scaled_project(root: Path, slope: float) -> Project:
                 offsets = np.load("offsets.npy", mmap_mode="r")
 
                 def predict(record):
-                    with open("requests.log", "a") as log:
-                        log.write(f"{record}\\n")
+                    if {has_log}:
+                        with open("requests.log", "a") as log:
+                            print(record, file=log)
                     price = np.mean([fold.predict([[record["x"]]])[0] for fold in folds]) + offsets[7]
-                    return {"price": float(price), "timestamp": int(time.time())}
+                    return {{"price": float(price), "timestamp": int(time.time())}}
                 """,
             "weights/README": "Two folds.",
         }

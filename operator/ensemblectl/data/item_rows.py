@@ -15,6 +15,8 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.commands.item_split import ChainRequest, ItemBatch, SplitRequest
 from ensemble_runtime.commands.table import SPLIT
+from ensemble_runtime.config.transforms.spec import has_side_effects
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.client.files import FileValue, holds_files, name_file, read_file, to_object_array
 from ensemblectl.client.inference import is_ragged
@@ -59,6 +61,10 @@ def write_items(
     spec: EnsembleSpec, items: Arrays, folder: Path, *, max_bytes: int, rows_per_item: int = _ROWS_PER_ITEM
 ) -> SplitRequest:
     """Write items into a folder, and return the request that splits them; see `split_items`."""
+    if has_side_effects(spec):
+        raise DataError(
+            "--data: the saved functions have side effects, so only a server may run a record; omit the flag"
+        )
     count = max(1, max_bytes // spec.row_bytes) if all(tensor.fixed for tensor in spec.inputs) else None
     items = {name: values[:count] for name, values in items.items()}
     accepts_files = {tensor.name for tensor in spec.request_signature.inputs if tensor.media_types}

@@ -22,7 +22,7 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.config import OutputKind, Rule, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.stacking import is_stacked
-from ensemble_runtime.config.transforms.spec import has_postprocess
+from ensemble_runtime.config.transforms.spec import has_postprocess, has_side_effects
 from ensemble_runtime.errors import DataError
 from ensemblectl.client.inference import InferenceResult, RequestSender, split_rows
 from ensemblectl.client.results import stack_items
@@ -52,12 +52,17 @@ def predict_items(
     manifest = to_offline_manifest(manifest, cascade=False)
     members = manifest.ensemble.spec.members
     max_bytes = MAX_OUTPUT_BYTES // len(members)
+    spec = manifest.ensemble.spec
+    has_member_results = rule_traits(spec.combination.rule).combines and not has_postprocess(spec)
+    if has_member_results and len(members) > 1 and has_side_effects(spec):
+        raise DataError(
+            "the saved functions have side effects, and `evaluate` would run them again for each member; use `score`"
+        )
     with closing(OfflineServer(manifest, profiles, make_plan=make_plan)) as server:
         shapes, outputs = _request_outputs(server.model, held_out, max_bytes)
         plan = server.plan
     combined = dict(outputs)
-    has_member_results = rule_traits(manifest.ensemble.spec.combination.rule).combines
-    if has_member_results and not has_postprocess(manifest.ensemble.spec):
+    if has_member_results:
         for member in members:
             results = combined
             if len(members) > 1:

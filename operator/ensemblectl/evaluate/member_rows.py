@@ -18,7 +18,7 @@ from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.config.transforms.spec import has_postprocess
+from ensemble_runtime.config.transforms.spec import has_postprocess, has_side_effects
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.members.postprocess import softmax
 from ensemble_runtime.util.npz import write_npz
@@ -49,7 +49,9 @@ class MemberRows:
 def can_score_members(spec: EnsembleSpec, held_out: HeldOutSet) -> bool:
     """Return whether `predict_member_rows` may lead to a score for some member."""
     is_saved = [transform.type for transform in spec.transforms or ()] == [FunctionsOptions.type_name]
-    if not is_saved or not all(output.fixed for output in (held_out.output, *spec.outputs)):
+    if not is_saved or has_side_effects(spec):
+        return False
+    if not all(output.fixed for output in (held_out.output, *spec.outputs)):
         return False
     if has_postprocess(spec):
         traits = rule_traits(spec.combination.rule)

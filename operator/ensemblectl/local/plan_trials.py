@@ -11,11 +11,13 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.formatting import format_number
+from ensemblectl.client.inference import Arrays
 from ensemblectl.client.load_generator import Load, generate_load
 from ensemblectl.client.server import ServedModel, discover_model, restore_examples
 from ensemblectl.local.models import fetch_missing, members_to_load
 from ensemblectl.local.planning import PlanningInput
 from ensemblectl.local.serving import RuntimeProcess, find_free_port, local_runtime_config
+from ensemblectl.local.stored_records import read_load_inputs
 from ensemblectl.messages import note, progress
 
 _HOST = "127.0.0.1"
@@ -40,6 +42,7 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
     Raises:
         EnsembleError: All trials failed; this is the first one's error.
     """
+    inputs = read_load_inputs(prepared.ensemble.spec)
     needed = {m.name: m for plan in plans for m in members_to_load(prepared.ensemble, prepared.digests, plan)}
     fetch_missing(needed.values())
     with progress() as bar:
@@ -51,7 +54,7 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
             so_far = f", best so far {format_number(best)} rows/s" if best else ""
             bar.update(task, completed=i, detail=f"plan {i + 1} of {len(plans)}{so_far}")
             try:
-                trials.append(PlanTrial(plan, _measure_rate(prepared, plan)))
+                trials.append(PlanTrial(plan, _measure_rate(prepared, plan, inputs)))
             except EnsembleError as error:
                 note(f"plan {plan.digest}: {error}")
                 failures.append(error)
@@ -61,14 +64,14 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
     return trials
 
 
-def _measure_rate(prepared: PlanningInput, plan: Plan) -> float:
+def _measure_rate(prepared: PlanningInput, plan: Plan, inputs: Arrays | None) -> float:
     """Return the rows per second of a plan with its online settings. A free port lets it run beside `up`."""
     config = local_runtime_config(prepared, plan, Listen(host=_HOST, port=find_free_port(_HOST)))
     config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
     with RuntimeProcess(config) as runtime:
         runtime.wait_until_ready(quiet=True)
         server = restore_examples(discover_model(runtime.url, config.name), prepared.ensemble.spec)
-        return generate_load(server, _choose_saturating_load(server, plan)).rows_per_second
+        return generate_load(server, _choose_saturating_load(server, plan), inputs=inputs).rows_per_second
 
 
 def _choose_saturating_load(server: ServedModel, plan: Plan) -> Load:

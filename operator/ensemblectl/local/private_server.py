@@ -14,6 +14,7 @@ from ensemble_runtime.config.combination import Cascade
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import count_short_queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
+from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.config.verification import VerificationState
 from ensemblectl.client.server import discover_model
 from ensemblectl.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
@@ -144,7 +145,8 @@ class OfflineServer:
         try:
             meanwhile()
             runtime.wait_until_ready()
-            if config.verification is not None:
+            # With side effects, a member on its own method stays unverified, whatever the samples are.
+            if config.verification is not None and not has_side_effects(config):
                 _warn_about_unverified_members(runtime)
             self.model = discover_model(runtime.url, config.name)
             self.request_rows = max(1, self.model.max_rows // 4)

@@ -15,18 +15,22 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.project.live import find_pickling_obstacle
+from ensemblectl.saving.project.live import find_pickling_obstacle, reserve_surveyed_rows
 from ensemblectl.saving.project.requests import Options, make_request
-from ensemblectl.saving.project.steps import save_project
+from ensemblectl.saving.project.steps import run_survey, save_project
 from ensemblectl.saving.project.target import find_source, parse_target
 from ensemblectl.saving.reading.records.data_files import read_data
 from ensemblectl.saving.reading.records.file_records import describe_file_records
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
+from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writing.folder import MANIFEST
+from ensemblectl.saving.writing.settings.argument import declares_side_effects, read_argument
 
 __all__ = ["SaveReport", "save"]
+
+_DECLARED_EFFECT = "`manifest` declares `sideEffects`"
 
 
 def save(
@@ -94,9 +98,12 @@ def save(
     last_function = _choose_last_function(combine, postprocess, predict, has_rule=has_rule)
     destination = Path(folder).expanduser()
     options = Options(include, exclude, batched=batched, verify=verify, explain=explain, manifest=manifest)
+    ledger = RunLedger(_DECLARED_EFFECT if declares_side_effects(read_argument(manifest)) else None)
     if isinstance(predict, str):
         root = Path(project or ".").expanduser().resolve()
-        report = save_project(make_request(destination, root, parse_target(predict, root), data, options, members))
+        request = make_request(destination, root, parse_target(predict, root), data, options, members)
+        request = replace(request, ledger=ledger)
+        report = save_project(request, run_survey(request))
     elif project is not None:
         raise SaveError('`project` needs the name of its function, as in predict="infer:predict"')
     else:
@@ -109,7 +116,7 @@ def save(
         has_weighting = combine is None and predict is None
         names = [model.name for model in definition.models]
         weighting = read_weighting(rule, weights, names) if has_weighting else None
-        arguments = replace(arguments, definition=definition, weighting=weighting)
+        arguments = replace(arguments, definition=definition, weighting=weighting, ledger=ledger)
         report = _save_objects(destination, arguments, options, predict, data)
 
     report = replace(report, manifest=destination / MANIFEST)
@@ -125,10 +132,19 @@ def _save_objects(destination: Path, arguments: Arguments, options: Options, pre
     notes = []
     if source is not None and obstacle is not None:
         root, entry = source
-        live = run_reference(arguments.definition, arguments.sample, Progress())
+        ledger = arguments.ledger
+        live = run_reference(arguments.definition, arguments.sample, Progress(), ledger)
+        survey = None
         try:
-            report = save_project(make_request(destination, root, entry, data, options), live)
+            request = make_request(destination, root, entry, data, options)
+            if ledger.has_side_effects:
+                arguments = replace(arguments, reference=live)
+                request = reserve_surveyed_rows(request, arguments, live)
+            survey = run_survey(request, live)
+            report = save_project(request, survey)
         except EnsembleError as error:
+            if survey is not None and survey.ledger.has_side_effects:  # no record has a run left
+                raise
             notes.append(f"{entry} cannot be saved from its source instead: {str(error).splitlines()[0]}")
         else:
             return replace(

@@ -46,3 +46,7 @@ class UnconvertedError(Exception):
         super().__init__(", ".join(causes))
         self.causes = causes
         """By the name of each model."""
+
+
+class MemberEffectError(SaveError):
+    """A member writes or sends something, which no fallback can serve."""

@@ -21,7 +21,7 @@ class SaveReport:
     largest_difference: float | None
     """A bound on that between the served results and those of the user's own objects, apart from `flipped`.
 
-    It is None with `verify=False`, and if the results have changed with the clock during `save`.
+    It is None with `verify=False`, with a `side_effect`, and if the results have changed with the clock during `save`.
     """
     warnings: Sequence[str]
     """One message for each Python member, large captured object, guess and limit."""
@@ -46,18 +46,17 @@ class SaveReport:
     """For each member that the check has timed in place: the time of the model's own method over its own."""
     project: Sequence[str] = ()
     """For a project: one line for what is stored, and one for each reason to leave files out."""
+    side_effect: str | None = None
+    """The first one that a record has had. The functions then run only for a client's record."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
-        records = f"{self.records:,} of {self.total_records:,}" if self.records < self.total_records else self.records
-        outcome = f"not served yet; on Linux, run `ensemblectl verify {self.manifest}`"
-        if self.largest_difference is not None:
-            outcome = f"the server matches plain Python on {records} records, within {self.largest_difference:.2g}"
-        elif self.was_served:
-            outcome = "the results change with the clock, so only the other steps were compared; these match"
-        if self.flipped:
-            outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
-        lines = [f"saved {self.manifest} (members: {formats})", outcome]
+        lines = [f"saved {self.manifest} (members: {formats})", self._describe_check()]
+        if self.side_effect is not None:
+            lines.append(
+                f"{self.side_effect}, so no synthetic record has run, and each record of `data` at most twice; the "
+                "functions run only for a client's record, and no server checks them"
+            )
         lines += self.project
         if self.devices:
             lines.append(f"verified on: {', '.join(self.devices)}")
@@ -76,6 +75,19 @@ class SaveReport:
             lines.append("this version can replace the earlier one in place")
         lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
+
+    def _describe_check(self) -> str:
+        records = f"{self.records:,} of {self.total_records:,}" if self.records < self.total_records else self.records
+        outcome = f"not served yet; on Linux, run `ensemblectl verify {self.manifest}`"
+        if self.largest_difference is not None:
+            outcome = f"the server matches plain Python on {records} records, within {self.largest_difference:.2g}"
+        elif self.was_served and self.side_effect is not None:
+            outcome = f"the server starts, and its members match the recorded calls of {records} records"
+        elif self.was_served:
+            outcome = "the results change with the clock, so only the other steps were compared; these match"
+        if self.flipped:
+            outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
+        return outcome
 
     def _ipython_display_(self) -> None:
         """Show nothing in a notebook, where the text has just been printed."""

@@ -72,16 +72,19 @@ def save_arguments(
         ExitStack() as cleanup,
     ):
         earlier = read_earlier(destination).tree
-        workspace = Workspace(data, sample, record, progress, Path(scratch), allows_gpus(settings, earlier))
+        workspace = Workspace(
+            data, sample, record, progress, Path(scratch), arguments.ledger, allows_gpus(settings, earlier)
+        )
         check_names = partial(check_settings, settings, earlier)
         with _explaining_manifest_limits():
             if definition.predict is None:
                 check_names([model.member for model in definition.models])
                 observation = observe_separate_functions(workspace, definition, arguments.weighting)
             else:
-                observation = observe_predict(workspace, definition, cleanup)
+                observation = observe_predict(workspace, definition, cleanup, arguments.reference, arguments.recording)
                 observation = replace(observation, has_list_records=arguments.has_list_records)
                 check_names([model.member for model in observation.plain.definition.models])
+        arguments.ledger.check_explanations(explain=explain)
         return _write_folder(workspace, observation, draft, destination, settings, verify=verify, explain=explain)
 
 
@@ -151,6 +154,7 @@ def _write_folder(
         precisions=describe_precisions(models),
         padding=describe_paddings(plain, observation.signature),
         speedups=speedups,
+        side_effect=workspace.ledger.side_effect if plain.is_sealed else None,
     )
 
 
@@ -170,11 +174,12 @@ def _verify(
     gpu_members: set[str],
 ) -> ServerCheck:
     """Compare a server with the stored results."""
-    if get_captures().builds_sets:
+    plain = writer.observation.plain
+    if get_captures().builds_sets and not plain.is_sealed:
         check_hash_seeds(writer.folder)
     check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings, gpu_members)
     # Reading the clock excuses a difference only if the time has changed the user's own results too.
-    if check.dated_steps and not have_expired(writer.observation.plain, writer.observation.runs):
+    if check.dated_steps and not plain.is_sealed and not have_expired(plain, writer.observation.runs):
         raise describe_faulty_steps(check.dated_steps)
     warnings += map(describe_flips, check.flips)
     return check

@@ -68,6 +68,11 @@ def find_loosest_tolerance(server: OfflineServer) -> Tolerance:
     return max(tolerances, key=lambda tolerance: tolerance.relative)
 
 
+def list_device_types(server: OfflineServer) -> list[str]:
+    """Return "CPU", or "GPU" with its type, for the devices of a server."""
+    return sorted({f"GPU {device.type}" if device.kind is DeviceKind.GPU else "CPU" for device in server.plan.devices})
+
+
 def _find_device_kind(server: OfflineServer) -> DeviceKind:
     uses_gpu = any(device.kind is DeviceKind.GPU for device in server.plan.devices)
     return DeviceKind.GPU if uses_gpu else DeviceKind.CPU

@@ -81,6 +81,9 @@ def _describe_verdict(report: VerificationReport) -> str:
         return f"the served predictions differ from their reference; if they are right, {_REMEDIES}"
     if report.steps:
         return "the other steps match those of `save`, whose results are out of date; pass --data and --expected"
+    if report.has_side_effects:
+        remedy = "to check them, pass --data and --expected, which runs each of those records once"
+        return f"the members match the calls that `save` has recorded, but the functions have side effects; {remedy}"
     if report.is_empty:
         return f"nothing was verified; {_REMEDIES}"
     if do_members_match:

@@ -62,6 +62,8 @@ class VerificationReport:
     """The devices that have computed `saved`."""
     speedups: Mapping[str, float] = field(default_factory=dict)
     """See `read_speedups`."""
+    has_side_effects: bool = False
+    """Whether the functions have any, so that `members` were compared on the calls that `save` has recorded."""
 
     @property
     def is_mismatch(self) -> bool:

@@ -15,6 +15,7 @@ from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
+from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.client.server import ServedModel, describe_model, discover_model
@@ -44,6 +45,7 @@ from ensemblectl.verify.members import (
 )
 from ensemblectl.verify.photo_alternatives import explain_photo_mismatch
 from ensemblectl.verify.photos import PhotoChecker, covers_transforms, merge_checks
+from ensemblectl.verify.recorded_calls import add_recorded_calls, verify_recorded_calls
 from ensemblectl.verify.records import check_records
 from ensemblectl.verify.reduced_decoding import (
     check_reduced_decoding,
@@ -140,7 +142,9 @@ def verify_saved_manifest(file: Path, saved: SavedResults, tolerance: float | No
     """
     if not saved.is_current:
         raise UnverifiedError(f"{CHANGED}; save the ensemble again, or pass --data")
-    return Verification(verify_saved(read_manifest(file), saved, tolerance))
+    manifest = read_manifest(file)
+    verify = verify_recorded_calls if has_side_effects(manifest.ensemble.spec) else verify_saved
+    return Verification(verify(manifest, saved, tolerance))
 
 
 def update_samples(file: Path, source: RowSource) -> Path:
@@ -161,6 +165,8 @@ def update_samples(file: Path, source: RowSource) -> Path:
 
 def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
     verify = _verify_items if manifest.ensemble.spec.transforms else _verify_rows
+    if has_side_effects(manifest.ensemble.spec):
+        verify = _verify_items_once
     saved = read_current_results(manifest.ensemble.spec)
     installed = verify(manifest, options, saved)
     samples = installed.samples
@@ -239,6 +245,23 @@ def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResult
     if report.saved or covers_transforms(spec, members):
         report = replace(report, transforms=[check for check in report.transforms if check.member != TRANSFORMS])
     return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
+
+
+def _verify_items_once(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> Verification:
+    """Compare functions that have side effects with `--expected`. Without a reference, no record runs."""
+    if options.write:
+        raise DataError("--write: the saved functions have side effects, and a recording repeats records; save again")
+    if options.expected is None:
+        raise DataError(
+            "--data: the saved functions have side effects; add --expected to run each record once, or omit --data"
+        )
+    rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, manifest.ensemble.spec))
+    note(f"the saved functions have side effects, and run once for each of {len(rows.indices):,} records")
+    with start_server(manifest) as server:
+        tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
+        expected = _compare_items_with_expected(server.model, rows, tolerance, options)
+        report = _start_report(server.model, rows, expected, options)
+    return Verification(report if saved is None else add_recorded_calls(report, manifest, saved, options.tolerance))
 
 
 def _check_items(

@@ -15,28 +15,24 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.compare.tolerances import Tolerance
-from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.transforms.spec import list_varying_keys
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.migrations.results import migrate_ensemble_digest
 from ensemble_runtime.migrations.saved_folders import find_saved_samples
-from ensemble_runtime.tables.file_values import NAME_SUFFIX
-from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, decode_texts, pair_results
+from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, pair_results
 from ensemble_runtime.verification.digests import hash_ensemble
-from ensemblectl.client.files import StoredFile, to_object_array
 from ensemblectl.client.inference import predict
 from ensemblectl.client.server import read_speedups
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError
 from ensemblectl.local.models import fetch_samples_file
 from ensemblectl.local.private_server import OfflineServer
+from ensemblectl.local.stored_records import to_client_inputs
 from ensemblectl.messages import note, progress
 from ensemblectl.verify.flips import judge_flips
-from ensemblectl.verify.members import find_loosest_tolerance, start_server
+from ensemblectl.verify.members import find_loosest_tolerance, list_device_types, start_server
 from ensemblectl.verify.report import VerificationReport
-from ensemblectl.verify.rows import Arrays
 from ensemblectl.verify.steps import check_steps, list_row_batches
 
 CHANGED = "the members, weights or functions have changed since `save`, so its results do not apply"
@@ -130,13 +126,12 @@ def request_saved(server: OfflineServer, saved: SavedResults, tolerance: float |
     with progress() as bar:
         task = bar.add_task("comparing with `save`", total=len(requests), detail="")
         for request in requests:
-            inputs = _to_client_inputs(request, server.spec)
+            inputs = to_client_inputs(request, server.spec)
             responses.append(predict(server.model, inputs, rows_per_request=server.request_rows, parameters={}).outputs)
             bar.update(task, advance=1)
     allowed = find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance)
-    devices = {f"GPU {device.type}" if device.kind is DeviceKind.GPU else "CPU" for device in server.plan.devices}
     pairs = pair_results(requests, responses, server.model.json_outputs, partial(list_varying_keys, server.spec))
-    return ServedResults(saved, pairs, allowed, sorted(devices), read_speedups(server.model))
+    return ServedResults(saved, pairs, allowed, list_device_types(server), read_speedups(server.model))
 
 
 def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served: ServedResults) -> VerificationReport:
@@ -160,16 +155,3 @@ def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served
     judgements = [judge_flips(paired, served.tolerance, checked) for paired in served.pairs]
     flips = [judgement.flips for judgement in judgements if judgement.flips.mismatched_rows]
     return replace(report, saved=[judgement.comparison for judgement in judgements], flips=flips)
-
-
-def _to_client_inputs(request: StoredRequest, spec: EnsembleSpec) -> Arrays:
-    inputs = {}
-    for tensor in spec.request_signature.inputs:
-        values = request.inputs[tensor.name]
-        if tensor.is_file:
-            names = request.inputs.get(tensor.name + NAME_SUFFIX, [b""] * len(values))
-            files = [StoredFile(name.decode(), file.tobytes()) for name, file in zip(names, values, strict=True)]
-            inputs[tensor.name] = to_object_array(files)
-        else:
-            inputs[tensor.name] = decode_texts(values)
-    return inputs

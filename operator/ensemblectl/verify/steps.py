@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.commands.replay import ReplayRequest, StepMismatch
 from ensemble_runtime.commands.table import REPLAY
-from ensemble_runtime.compare.requests import RowBatch, StoredRequest
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.requests import ClockUse, RowBatch, StoredRequest
 from ensemble_runtime.compare.samples import Samples
+from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.verification.comparison import PairedValues, decode_texts
 from ensemblectl.data.item_rows import describe_chain
@@ -26,7 +28,7 @@ def check_steps(manifest: Manifest, file: Path, samples: Samples) -> list[StepMi
     if any(not mismatch.reads_clock for mismatch in mismatches):
         return mismatches
     with start_server(remove_transforms(manifest)) as server:
-        return [*mismatches, *_check_members(server, samples)]
+        return [*mismatches, *list_member_mismatches(compare_members(server, samples), samples.provenance.clock)]
 
 
 def replay_transforms(spec: EnsembleSpec, file: Path, *, records_results: bool = False) -> list[StepMismatch]:
@@ -46,7 +48,10 @@ def list_row_batches(requests: Sequence[StoredRequest]) -> Iterator[tuple[RowBat
         first_record += request.items
 
 
-def _check_members(server: OfflineServer, samples: Samples) -> Iterator[StepMismatch]:
+def compare_members(
+    server: OfflineServer, samples: Samples, tolerance: float | None = None
+) -> dict[str, list[Comparison]]:
+    """Return the comparison of each output by member, for all stored rows. `tolerance` replaces the members' own."""
     pairs: dict[str, PairedValues] = {}
     for batch, records in list_row_batches(samples.requests):
         inputs = {name: decode_texts(values) for name, values in batch.inputs.items()}
@@ -57,9 +62,20 @@ def _check_members(server: OfflineServer, samples: Samples) -> Iterator[StepMism
                 paired.add(record, expected, actual)
 
     members = {member.name: member for member in server.spec.members}
+    comparisons: dict[str, list[Comparison]] = {}
     for name, paired in pairs.items():
         member = members[name.partition("@")[2]]
-        comparison = paired.compare(find_member_tolerance(server, member))
-        if comparison.is_mismatch:
-            reads_clock = member.name in samples.provenance.clock.members
-            yield StepMismatch.from_comparison(f"member '{member.name}'", comparison, reads_clock=reads_clock)
+        allowed = find_member_tolerance(server, member) if tolerance is None else Tolerance(tolerance)
+        comparisons.setdefault(member.name, []).append(paired.compare(allowed))
+    return comparisons
+
+
+def list_member_mismatches(comparisons: Mapping[str, Sequence[Comparison]], clock: ClockUse) -> list[StepMismatch]:
+    """Return a step for each result of `compare_members` that is a mismatch."""
+    mismatches = []
+    for name, own in comparisons.items():
+        reads_clock = name in clock.members
+        for comparison in own:
+            if comparison.is_mismatch:
+                mismatches.append(StepMismatch.from_comparison(f"member '{name}'", comparison, reads_clock=reads_clock))
+    return mismatches

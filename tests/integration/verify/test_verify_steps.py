@@ -18,6 +18,7 @@ from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemblectl import Ensemble
 from ensemblectl.cli.main import app
 from ensemblectl.manifest_file import read_manifest
+from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.writing.samples import build_samples
 from ensemblectl.verify.samples import store_samples
 from ensemblectl.verify.steps import replay_transforms
@@ -131,7 +132,10 @@ def test_recording_finds_a_transform_that_no_replica_could_reproduce(offset, ste
 def test_saved_results_need_no_transform_and_survive_a_write(capfd):
     manifest = write_manifest()
     request = StoredRequest({"x": ROWS}, {"y": -ROWS}, [RowBatch({"x": ROWS}, {"y": -ROWS, "y@m": -ROWS})])
-    store_samples(manifest, build_samples(read_manifest(manifest).ensemble.spec, [request], ClockUse()))
+    store_samples(
+        manifest,
+        build_samples(read_manifest(manifest).ensemble.spec, StoredCases([request], range(0)), ClockUse(), None),
+    )
 
     assert json.loads(verify(manifest, "--data", "rows.npy", "--write").stdout)["isEnsembleVerified"]
     assert json.loads(verify(manifest).stdout)["saved"][0]["rows"] == len(ROWS)

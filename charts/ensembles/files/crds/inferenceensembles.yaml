@@ -1343,8 +1343,7 @@ spec:
                         - channels <string>: The position of the channels. Default: from the shape. One of First, Last.
 
 
-                        Functions: Runs the file `functions` of `ensemblectl.save`. Only folders of release 0.6.0 have the
-                        file `results`.
+                        Functions: Runs the file `functions` of `ensemblectl.save`.
 
                         - inputs <array>: The inputs of a record. Required.
 

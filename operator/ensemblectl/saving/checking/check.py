@@ -50,7 +50,7 @@ class ServerCheck:
     """The outcome of a comparison that has found no fault."""
 
     largest_difference: float | None
-    """Without the flips. It is None if the results were not compared, because of `dated_steps`."""
+    """Without the flips. It is None if the results were not compared, because of `dated_steps` or side effects."""
     flips: Sequence[Comparison] = ()
     dated_steps: Sequence[StepMismatch] = ()
     """The steps that read the clock, and differ."""
@@ -85,8 +85,8 @@ def verify_in_new_process(manifest: Path) -> ServerCheck:
         )
     try:
         report = json.loads(done.stdout)
-        comparisons = list(map(_read_comparison, report["saved"]))
-    except (ValueError, KeyError):
+        comparisons = list(map(_read_comparison, report.get("saved", ())))
+    except ValueError:
         cause = "\n".join(done.stderr.strip().splitlines()[-_MESSAGE_LINES:])
         raise VerificationError(
             f"the saved ensemble does not serve from a new process in another directory:\n{cause}"

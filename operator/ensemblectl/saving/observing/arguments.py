@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.functions.signatures import follow_annotations
 from ensemblectl.saving.observing.predict.arguments import read_predict
+from ensemblectl.saving.observing.predict.recording import Recording
+from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.reading.definition import Definition, read_definition
 from ensemblectl.saving.reading.records.list_data import adapt_lists, is_list_data
 from ensemblectl.saving.reading.records.polars_data import adapt_polars, has_function
 from ensemblectl.saving.reading.records.text_data import adapt_texts
 from ensemblectl.saving.reading.sample import Sample, read_sample, split_array
+from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.tensors.rules import Weighting
 
 _MAX_RECORDS = 1024
@@ -31,6 +34,11 @@ class Arguments:
     """Whether each record of `data` was a bare list."""
     weighting: Weighting | None = None
     """Set if a rule combines the members."""
+    ledger: RunLedger = field(default_factory=RunLedger)
+    reference: Reference | None = None
+    """The results of a live `predict` with side effects, if it has already run."""
+    recording: Recording | None = None
+    """The calls of a project with side effects."""
 
 
 def read_arguments(members: Any, last_function: Any, data: Any, *, predict: Any, batched: bool) -> Arguments:

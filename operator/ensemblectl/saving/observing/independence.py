@@ -29,7 +29,7 @@ def check_repeatable(plain: PlainEnsemble, runs: Sequence[Run]) -> None:
     """Raise `SaveError` if a function or a member returns another result for the same arguments."""
     definition = plain.definition
     remedy = "remove random augmentation and dropout, or derive the seed from the record"
-    for run in islice(cycle(runs), _REPETITIONS):
+    for run in islice(cycle(runs), 0 if plain.is_sealed else _REPETITIONS):
         for function, before, again in zip(
             definition.functions, run.arguments, plain.preprocess(run.sample), strict=True
         ):

@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.compare.requests import ClockUse
+from ensemble_runtime.compare.requests import ClockUse, RecordCosts
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.functions.layout import Record
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
@@ -35,6 +36,7 @@ class Workspace:
     record: Record
     progress: Progress
     scratch: Path
+    ledger: RunLedger
     allows_gpus: bool = True
     """Whether the settings of the manifest do."""
 
@@ -83,3 +85,5 @@ class Observation:
     """Set if the workers run on GPUs."""
     placement: str = ""
     """See `SaveReport.placement`."""
+    costs: RecordCosts | None = None
+    """Set if the functions have side effects."""

@@ -21,6 +21,7 @@ from ensemblectl.saving.observing.nulls import choose_nulls
 from ensemblectl.saving.observing.observation import Observation, SampleBudget, Workspace
 from ensemblectl.saving.observing.reference.own_models import measure_drift, run_own_models
 from ensemblectl.saving.observing.reference.whole_data import check_index_unneeded, check_whole_data
+from ensemblectl.saving.observing.watched_pass import WatchedPass
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition
@@ -28,7 +29,7 @@ from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.null_words import add_literal_values
 from ensemblectl.saving.tensors.padding import add_paddings
 from ensemblectl.saving.tensors.probes import run_probes
-from ensemblectl.saving.tensors.rules import Weighting, attach_rule, set_up_rule
+from ensemblectl.saving.tensors.rules import Weighting, set_up_rule
 from ensemblectl.saving.tensors.signature import derive_signature
 
 _MAX_CALLS = 256
@@ -45,8 +46,10 @@ def observe_separate_functions(
         SaveError: The code fails, or a server could not reproduce it.
     """
     data, progress = workspace.data, workspace.progress
+    first_pass = WatchedPass(workspace.ledger)
+    run_variant = partial(_run_variant, workspace, weighting, first_pass)
     with record_opened_files(get_captures().paths):
-        plain, runs = run_with_fallbacks(definition, workspace.record, partial(_run_variant, workspace, weighting))
+        plain, runs = run_with_fallbacks(definition, workspace.record, run_variant)
     sample = workspace.sample.move_to_front(runs[0].sample.positions[0])
     warnings = list(plain.notes)
     check_repeatable(plain, runs)
@@ -64,14 +67,20 @@ def observe_separate_functions(
     signature = add_paddings(plain, signature)
     rule = set_up_rule(weighting, signature.members, signature.outputs, warnings) if weighting else None
     clock = find_clock_use(plain, signature, runs, warnings)
+    if plain.is_sealed:
+        return Observation(plain, runs, signature, clock, 0.0, warnings, rule, costs=first_pass.measure_costs(runs))
     drift = measure_drift(plain, signature, rule, runs, own_outputs, warnings)
     return Observation(plain, runs, signature, clock, drift, warnings, rule)
 
 
-def _run_variant(workspace: Workspace, weighting: Weighting | None, plain: PlainEnsemble) -> list[Run]:
+def _run_variant(
+    workspace: Workspace, weighting: Weighting | None, first_pass: WatchedPass, plain: PlainEnsemble
+) -> list[Run]:
     """Run the sample with one calling convention, and raise `SaveError` if that does not suit the code."""
     data, sample, record = workspace.data, workspace.sample, workspace.record
-    runs = attach_rule(plain, weighting, _run_sample(plain, workspace))
+    runs = first_pass.run(plain, weighting, partial(_run_sample, plain, workspace))
+    if plain.is_sealed:
+        return runs
     probe_kept_state(plain, runs)
     if plain.definition.takes_single_rows:
         check_repeatable(plain, runs)  # random results would seem to depend on the other rows
@@ -90,7 +99,8 @@ def _run_variant(workspace: Workspace, weighting: Weighting | None, plain: Plain
 
 def _run_sample(plain: PlainEnsemble, workspace: Workspace) -> list[Run]:
     """Run plain Python on as many records as its limits allow."""
-    sample, record = workspace.sample, workspace.record
+    ledger, record = workspace.ledger, workspace.record
+    sample = workspace.sample.take(ledger.select_rows(workspace.sample, range(len(workspace.sample.records))))
     shapes = [{np.shape(each[leaf.tensor]) for each in sample.records} for leaf in record.leaves if leaf.dtype]
     has_files = len(shapes) < len(record.leaves)
     is_one_request = not has_files and all(len(own) == 1 for own in shapes)
@@ -101,10 +111,12 @@ def _run_sample(plain: PlainEnsemble, workspace: Workspace) -> list[Run]:
     for first in range(0, count, size):
         workspace.progress.show(f"running plain Python: {first:,} of {count:,} records")
         batch = sample.take(range(first, min(first + size, count)))
+        ledger.count_run(batch)
         try:
             runs.append(plain.run_timed(batch))
         except SaveError:
-            check_index_unneeded(plain, workspace.data, batch)
+            if not ledger.has_side_effects:
+                check_index_unneeded(plain, workspace.data, batch)
             raise
         if budget.is_spent(first + size, runs[-1].size):
             break

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
 from ensemble_runtime.backends.checks import summarize_error
@@ -15,17 +15,21 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.project.loading import load_project
 from ensemblectl.messages import format_names
 from ensemblectl.saving.checking.isolation import isolate_checks
-from ensemblectl.saving.errors import ReproductionError, SaveError, UnconvertedError
+from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
+from ensemblectl.saving.observing.predict import devices
+from ensemblectl.saving.observing.predict.recording import Recording
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
-from ensemblectl.saving.observing.predict.varying import find_process_keys
+from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.messages import BuildRequest
 from ensemblectl.saving.project.models.discovery import FoundModel, ModelFinder
+from ensemblectl.saving.project.models.recording import CallRecorder
 from ensemblectl.saving.project.survey import read_project_arguments
 from ensemblectl.saving.reading.definition import to_object_name
 from ensemblectl.saving.reading.project import ImportedProject
+from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -35,6 +39,17 @@ _PLANNING_SECONDS = 1.5
 _MIN_PLANNED_RECORDS = 4
 _MAX_ROUNDS = 3
 _NO_MEMBER = "none"
+
+
+@dataclass(frozen=True)
+class _CopyRun:
+    """What the sample has shown in the stored copy."""
+
+    reference: Reference
+    rows: Sequence[int]
+    """Those from which calls are planned."""
+    models: Mapping[str, FoundModel]
+    recording: Recording | None = None
 
 
 def build_project(build: BuildRequest) -> SaveReport:
@@ -54,27 +69,84 @@ def build_project(build: BuildRequest) -> SaveReport:
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
 
     finder = ModelFinder(root)
-    reference, rows = _compare_copy(build, finder, progress)
-    models = finder.list_models(build.survey.entry.module)
-    obstacles = _list_obstacles(models, build)
+    run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
+    copy = run_copy(build, finder, progress)
+    obstacles = _list_obstacles(copy.models, build)
     with isolate_checks(build.originals, environment):
+        cause = "others cannot be converted"
         for _ in range(_MAX_ROUNDS):
             try:
-                return _save(build, reference, rows, models, obstacles)
+                return _save(build, copy, obstacles)
             except UnconvertedError as error:
                 obstacles |= error.causes
-        return _save(build, reference, rows, models, dict.fromkeys(models, "others cannot be converted") | obstacles)
+            except (ReproductionError, DependenceError):
+                raise
+            except EnsembleError as error:
+                if copy.recording is None:  # a new process tries again, and runs the records again
+                    raise
+                cause = describe_failure_with_members(error)
+                break
+        return _save(build, copy, dict.fromkeys(copy.models, cause) | obstacles)
 
 
-def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -> tuple[Reference, list[int]]:
-    """Run the records of the survey. Return its reference, and the rows from which to plan."""
+def describe_failure_with_members(error: EnsembleError) -> str:
+    """Return why every model runs as it is."""
+    return f"`save` has failed with members: {' '.join(str(error).split())[:CAUSE_CHARACTERS]}"
+
+
+def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -> _CopyRun:
+    """Like `_compare_copy`, for a function with side effects. This is the last run of each record."""
+    arguments = read_project_arguments(build.request, build.survey.file_arguments, {})
+    assert arguments.definition.combine is not None
+    recorder = CallRecorder(PlainEnsemble(arguments.definition), arguments.definition.combine, finder)
+    reference = build.survey.reference
+    pending = build.survey.ledger.select_rows(arguments.sample, range(len(reference.results)))
+    reserved = devices.count_reserved_rows(len(pending))
+    rows: list[int] = []
+    while pending and not recorder.is_full:
+        if rows and len(pending) <= reserved and devices.may_use_gpu():
+            break
+        progress.show(f"recording the calls: {len(rows):,} of {len(rows) + len(pending):,} records")
+        row = pending.pop(0)
+        sample = arguments.sample.take([row])
+        try:
+            result = recorder.run_record(sample)
+        except SaveError as error:
+            raise ReproductionError(f"in the stored copy, {error}") from error
+        reference = reference.add_varying(find_varying_keys(reference.results[row], result))
+        reference = _compare_result(reference, row, result, finder, sample.positions[0])
+        rows.append(row)
+
+    models = finder.list_models(build.survey.entry.module)
+    recording = recorder.finish(models)
+    if devices.may_use_gpu():
+        last_rows = build.survey.ledger.select_rows(arguments.sample, pending, at_least=devices.MIN_RESERVED_ROWS)
+        objects = {name: found.model for name, found in models.items() if found.obstacle is None}
+        definition = read_project_arguments(build.request, build.survey.file_arguments, objects).definition
+        sample = arguments.sample.take(last_rows[:reserved])
+        recording.gpu_use = devices.find_gpu_use(definition, sample, progress, runs_once=True)
+    return _CopyRun(reference, rows, models, recording)
+
+
+def _compare_result(reference: Reference, row: int, result: Result, finder: ModelFinder, position: int) -> Reference:
+    """Return the reference with the parts that describe the process. `position` is that of the record in `data`."""
+    expected = reference.results[row]
+    reference = reference.add_varying(find_process_keys(expected, result, finder.root))
+    pair = [each.mask(reference.varying) for each in (expected, result)]
+    if compare_results(pair[:1], pair[1:], tolerances.FP32)[0]:
+        raise ReproductionError(f"the stored copy gives another result than the project for record {position + 1}")
+    return reference
+
+
+def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -> _CopyRun:
+    """Run the records of the survey, compare their results, and find the models."""
     arguments = read_project_arguments(build.request, build.survey.file_arguments, {})
     assert arguments.definition.combine is not None
     plain = PlainEnsemble(arguments.definition)
     reference = build.survey.reference
     rows = []
     seconds = 0.0
-    for row, expected in enumerate(reference.results):
+    for row in range(len(reference.results)):
         progress.show(f"finding the models: {row:,} of {len(reference.results):,} records")
         known = finder.count_models()
         started = time.process_time()
@@ -88,13 +160,8 @@ def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) 
         seconds += 0 if has_new_model else time.process_time() - started
         if has_new_model or row < _MIN_PLANNED_RECORDS or seconds < _PLANNING_SECONDS:
             rows.append(row)
-
-        reference = reference.add_varying(find_process_keys(expected, result, finder.root))
-        pair = [each.mask(reference.varying) for each in (expected, result)]
-        if compare_results(pair[:1], pair[1:], tolerances.FP32)[0]:
-            position = arguments.sample.positions[row]
-            raise ReproductionError(f"the stored copy gives another result than the project for record {position + 1}")
-    return reference, rows
+        reference = _compare_result(reference, row, result, finder, arguments.sample.positions[row])
+    return _CopyRun(reference, rows, finder.list_models(build.survey.entry.module))
 
 
 def _list_obstacles(models: Mapping[str, FoundModel], build: BuildRequest) -> dict[str, str]:
@@ -123,14 +190,9 @@ def _is_chosen(name: str, patterns: Sequence[str]) -> bool:
     return False
 
 
-def _save(
-    build: BuildRequest,
-    reference: Reference,
-    rows: Sequence[int],
-    models: Mapping[str, FoundModel],
-    obstacles: Mapping[str, str],
-) -> SaveReport:
+def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> SaveReport:
     request = build.request
+    reference, rows, models = copy.reference, copy.rows, copy.models
     members = {name: model for name, model in models.items() if name not in obstacles}
     objects = {name: model.model for name, model in members.items()}
     arguments = read_project_arguments(request, build.survey.file_arguments, objects)
@@ -144,7 +206,13 @@ def _save(
         reason="none of them can be a member" if models else "it calls no model of a supported library",
     )
     definition = replace(arguments.definition, project=project)
-    arguments = replace(arguments, definition=definition, sample=arguments.sample.take(rows))
+    arguments = replace(
+        arguments,
+        definition=definition,
+        sample=arguments.sample.take(rows),
+        ledger=build.survey.ledger,
+        recording=copy.recording,
+    )
     try:
         report = save_arguments(
             request.destination, arguments, request.manifest, verify=request.verify, explain=request.explain

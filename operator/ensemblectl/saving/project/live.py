@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments
-from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.observing.predict.reference import Reference, run_watched
 from ensemblectl.saving.observing.predict.tracing import ProgramCopy
 from ensemblectl.saving.packing.capture.findings import collect_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
-from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.saving.project.messages import Request
 from ensemblectl.saving.running.prober import silence_output
 
 _TRIED_RECORDS = 4
@@ -24,7 +26,6 @@ def find_pickling_obstacle(arguments: Arguments) -> str | None:
     """
     definition = arguments.definition
     assert definition.combine is not None
-    plain = PlainEnsemble(definition)
     with collect_captures() as captures, silence_output():
         try:
             program = ProgramCopy(definition.combine, definition.models, widens_halves=False)
@@ -33,8 +34,23 @@ def find_pickling_obstacle(arguments: Arguments) -> str | None:
         try:
             with record_opened_files(captures.paths):
                 for row in range(min(_TRIED_RECORDS, len(arguments.sample.records))):
-                    compute_results(plain, program.call, arguments.sample.take([row]))
+                    run_watched(definition, program.call, arguments.sample.take([row]), arguments.ledger)
+                    if arguments.ledger.has_side_effects:
+                        break
         except SaveError as error:
             return f"from its pickle, {error}"
     files = captures.list_files(arguments.sample.records)
     return f"it opens {format_names(Path(file).name for file in files)}" if files else None
+
+
+def reserve_surveyed_rows(request: Request, arguments: Arguments, live: Reference) -> Request:
+    """Divide the last runs of a function with side effects between the survey and the step after it.
+
+    Raises:
+        SaveError: Too few records are left.
+    """
+    ledger = arguments.ledger
+    rows = ledger.select_rows(arguments.sample, range(len(live.results)), at_least=2)[1::2]
+    surveyed = replace(request, ledger=deepcopy(ledger), surveyed_rows=rows)
+    ledger.count_run(arguments.sample.take(rows))  # the survey's own count is lost if it fails
+    return surveyed

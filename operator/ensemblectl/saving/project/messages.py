@@ -11,6 +11,7 @@ from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.project.files.access import Accesses
 from ensemblectl.saving.reading.records.file_records import FileArguments
+from ensemblectl.saving.running.ledger import RunLedger
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,9 @@ class Request:
     verify: bool = True
     explain: bool = False
     manifest: Mapping[str, Any] | None = None
+    ledger: RunLedger = field(default_factory=RunLedger)
+    surveyed_rows: Sequence[int] | None = None
+    """Those of the sample that the survey runs, if a live function with side effects has already run them all."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,7 @@ class Survey:
     modules: frozenset[str]
     """The installed modules that its code or its pickles name."""
     started_ns: int
+    ledger: RunLedger = field(default_factory=RunLedger)
     rewritten: Sequence[str] = ()
     """The files that a library or a child process writes again for each record."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 import tempfile
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,12 +14,11 @@ from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJE
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.saving.checking.succession import read_spec
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError
-from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results
-from ensemblectl.saving.observing.predict.varying import find_process_keys
+from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.project.build import build_project
+from ensemblectl.saving.project.build import build_project, describe_failure_with_members
 from ensemblectl.saving.project.messages import BuildRequest, Request, Survey
 from ensemblectl.saving.project.processes import run_step
 from ensemblectl.saving.project.storing import ProjectFiles, store_project
@@ -28,16 +28,24 @@ from ensemblectl.saving.writing.folder import DRAFT_PREFIX
 from ensemblectl.saving.writing.settings.argument import read_argument
 
 
-def save_project(request: Request, live: Reference | None = None) -> SaveReport:
-    """Save a project. `live` has the results of its function in this process, which are then the reference.
+def run_survey(request: Request, live: Reference | None = None) -> Survey:
+    """Run a project in its own folder. `live` has the results of its function in this process, which then count.
 
     Raises:
-        EnsembleError: The project fails, or the stored one gives other results. The folder is unchanged.
+        EnsembleError: The project fails, or gives other results than `live`.
     """
     _check_request(request)
     survey = run_step(survey_project, request)
-    if live is not None:
-        survey = _adopt_reference(survey, live)
+    return survey if live is None else _adopt_reference(survey, live, request.surveyed_rows)
+
+
+def save_project(request: Request, survey: Survey) -> SaveReport:
+    """Store a project, and write its folder.
+
+    Raises:
+        EnsembleError: The stored project fails, or gives other results. The folder is unchanged.
+    """
+    survey.ledger.check_explanations(explain=request.explain)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as staging:
         files = store_project(request, survey, Path(staging, "project.zip"), _count_large_files(request.destination))
         build = BuildRequest(request, survey, files.stored.files, files.stored.digests, files.originals)
@@ -62,10 +70,14 @@ def _check_request(request: Request) -> None:
     read_argument(request.manifest)
 
 
-def _adopt_reference(survey: Survey, live: Reference) -> Survey:
-    pairs = list(zip(live.results, survey.reference.results, strict=False))
-    reference = replace(live, results=live.results[: len(pairs)]).add_varying(survey.reference.varying)
+def _adopt_reference(survey: Survey, live: Reference, rows: Sequence[int] | None) -> Survey:
+    surveyed = live.results if rows is None else [live.results[row] for row in rows]
+    pairs = list(zip(surveyed, survey.reference.results, strict=False))
+    reference = replace(live, results=live.results[: len(pairs)]) if rows is None else live
+    reference = reference.add_varying(survey.reference.varying)
     for expected, result in pairs:
+        if survey.ledger.has_side_effects:  # no record has been repeated in one process
+            reference = reference.add_varying(find_varying_keys(expected, result))
         reference = reference.add_varying(find_process_keys(expected, result))
     expected_results = [expected.mask(reference.varying) for expected, _ in pairs]
     imported_results = [result.mask(reference.varying) for _, result in pairs]
@@ -91,8 +103,10 @@ def _build(build: BuildRequest) -> SaveReport:
     except (ReproductionError, DependenceError):
         raise
     except EnsembleError as error:
-        cause = " ".join(str(error).split())
-        obstacle = f"`save` has failed with members: {cause[:CAUSE_CHARACTERS]}"
+        if build.survey.ledger.has_side_effects:  # a second attempt would run the records a third time
+            error.args = (f"{error}\nto serve the models as they are, pass --member none",)
+            raise
+        obstacle = describe_failure_with_members(error)
     finally:
         for draft in set(destination.glob(f"{DRAFT_PREFIX}*")) - drafts:  # a crash leaves one behind
             shutil.rmtree(draft, ignore_errors=True)

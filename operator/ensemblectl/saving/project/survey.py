@@ -16,13 +16,13 @@ from ensemble_runtime.functions.project.entry import EntryError, call_project, i
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
-from ensemblectl.saving.observing.predict.reference import run_reference
+from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched
 from ensemblectl.saving.observing.predict.results import compute_results
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files.access import AccessRecorder
-from ensemblectl.saving.project.files.rules import is_log
+from ensemblectl.saving.project.files.changes import FileChanges
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.records.file_records import FileArguments
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -44,14 +44,13 @@ def survey_project(request: Request) -> Survey:
     progress.show(f"importing {request.entry}", is_slow=True)
     with recorder.record():
         _import(request.entry)
+    changes = FileChanges(recorder.accesses, request.ledger.watch)
     file_arguments, arguments = _choose_file_arguments(request, recorder)
     try:
-        with recorder.record():
-            reference = run_reference(arguments.definition, arguments.sample, progress, _REPETITION_SECONDS)
+        reference, rewritten = _run_sample(request, arguments, recorder, changes, progress)
     except SaveError as error:
         raise SaveError(f"{error}{_locate(error.__cause__)}") from error
 
-    rewritten = _find_rewritten_files(arguments, recorder)
     modules = _list_user_modules()
     sources = [Path(vars(module)["__file__"]).absolute() for module in modules]
     packages = sorted(set(map(_find_package, modules)))
@@ -66,8 +65,28 @@ def survey_project(request: Request) -> Survey:
         packages=packages,
         modules=frozenset(select_installed(named) - _list_local_names(named, request.entry)),
         started_ns=started_ns,
+        ledger=request.ledger,
         rewritten=rewritten,
     )
+
+
+def _run_sample(
+    request: Request, arguments: Arguments, recorder: AccessRecorder, changes: FileChanges, progress: Progress
+) -> tuple[Reference, list[str]]:
+    """Return the reference, and `Survey.rewritten`."""
+    definition, ledger = arguments.definition, request.ledger
+    sample = arguments.sample if request.surveyed_rows is None else arguments.sample.take(request.surveyed_rows)
+    with recorder.record():
+        reference = run_first_pass(definition, sample, progress, ledger)
+    changed = changes.list_changed_files()
+    if changed and not ledger.has_side_effects:
+        ledger.side_effect = f"function 'predict' writes the file {changed[0].name}"
+    if ledger.has_side_effects:
+        return reference, changes.list_rewritten_files()
+
+    with recorder.record():
+        reference = repeat_records(definition, sample, reference, _REPETITION_SECONDS)
+    return reference, _find_removed_files(arguments, recorder)
 
 
 def read_project_arguments(request: Request, file_arguments: FileArguments, members: dict[str, object]) -> Arguments:
@@ -105,41 +124,35 @@ def _choose_file_arguments(request: Request, recorder: AccessRecorder) -> tuple[
     candidates = request.file_arguments.list_candidates()
     if len(candidates) == 1:
         return candidates[0], read_project_arguments(request, candidates[0], {})
+    row = 0
     for candidate in candidates:
         arguments = read_project_arguments(request, candidate, {})
         assert arguments.definition.combine is not None
         with suppress(SaveError), recorder.record():
-            plain = PlainEnsemble(arguments.definition)
-            compute_results(plain, arguments.definition.combine, arguments.sample.take([0]))
+            run_watched(
+                arguments.definition, arguments.definition.combine, arguments.sample.take([row]), request.ledger
+            )
             return candidate, arguments
+        if request.ledger.has_side_effects:  # the record's other run belongs to the reference
+            row += 1
+            if row == len(arguments.sample.records):
+                break
     return candidates[0], read_project_arguments(request, candidates[0], {})
 
 
-def _find_rewritten_files(arguments: Arguments, recorder: AccessRecorder) -> list[str]:
-    """Return the files that two records both change or remove, although Python itself does not write them."""
+def _find_removed_files(arguments: Arguments, recorder: AccessRecorder) -> list[str]:
+    """Return the files that two records both remove, although Python itself does not write them."""
     assert arguments.definition.combine is not None
     accesses = recorder.accesses
-    known = (accesses.read | accesses.passed | accesses.named) - accesses.written - accesses.databases
-    files = [path for path in map(Path, known) if not path.is_relative_to("/proc")]
-    candidates = [path for path in filter(Path.is_file, files) if not is_log(Path(path.name))]
-    changes = []
+    removed = []
     for row in (0, len(arguments.sample.records) - 1):
-        before = list(map(_read_modification_time, candidates))
         accesses.removed.clear()
         with suppress(SaveError), recorder.record():
             compute_results(
                 PlainEnsemble(arguments.definition), arguments.definition.combine, arguments.sample.take([row])
             )
-        pairs = zip(candidates, before, strict=True)
-        changed = {str(path) for path, earlier in pairs if _read_modification_time(path) != earlier}
-        changes.append(changed | (accesses.removed - accesses.written))
-    return sorted(changes[0] & changes[1])
-
-
-def _read_modification_time(path: Path) -> int | None:
-    with suppress(OSError):
-        return path.stat().st_mtime_ns
-    return None
+        removed.append(accesses.removed - accesses.written)
+    return sorted(removed[0] & removed[1])
 
 
 def _list_user_modules() -> list[ModuleType]:

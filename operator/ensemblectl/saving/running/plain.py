@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
@@ -146,6 +146,14 @@ def _running(subject: str, error_class: type[SaveError] = SaveError) -> Iterator
         raise error_class(f"{subject} fails on `data`: {summarize_error(error)}") from error
 
 
+Watch = Callable[[str], AbstractContextManager[None]]
+"""Surrounds a call of the user's code, given its subject in messages."""
+
+
+def _watch_nothing(subject: str) -> AbstractContextManager[None]:
+    return nullcontext()
+
+
 class PlainEnsemble:
     """Calls the user's code. Each method raises `SaveError` if that fails, or breaks the contract of `save`."""
 
@@ -167,6 +175,10 @@ class PlainEnsemble:
         """See `EnsembleLayout.keeps_state`. It is assumed until a probe has ruled it out."""
         self.record_class: type[dict[Any, Any]] = dict
         """A probe replaces it to observe the functions' lookups."""
+        self.is_sealed = False
+        """Whether the functions must not run again, because they have side effects. The members still may."""
+        self.watch_function: Watch = _watch_nothing
+        self.watch_member: Watch = _watch_nothing
         self._last_preprocessed: Sample | None = None
         self._has_only_rows = True
         """Whether all arguments have had a batch axis for the records of `data`."""
@@ -180,6 +192,21 @@ class PlainEnsemble:
                 _check_single_row(model, arguments[model.function], outputs[model.name])
         self._check_output_rows(outputs, len(sample.records))
         return Run(sample, arguments, outputs, self.combine(sample, outputs))
+
+    @contextmanager
+    def watching(self, functions: Watch, members: Watch) -> Iterator[None]:
+        """Surround each call in the block."""
+        self.watch_function = functions
+        self.watch_member = members
+        try:
+            yield
+        finally:
+            self.watch_function = self.watch_member = _watch_nothing
+
+    def check_unsealed(self) -> None:
+        """Raise `SaveError` if the functions must not run. A probe then counts as one that they do not accept."""
+        if self.is_sealed:
+            raise SaveError("the functions have side effects, so they do not run again")
 
     def run_timed(self, sample: Sample) -> Run:
         """Run records of `data`, whose duration sets the time limit of the probes."""
@@ -207,12 +234,15 @@ class PlainEnsemble:
     def call_function(self, function: Function, sample: Sample) -> Flat:
         """Return the result of one preprocessing function."""
         subject = f"function '{function.name}'"
+        self.check_unsealed()
         self._last_preprocessed = None
         with _running(subject):
             if function.function is None:
                 value = select_arguments(sample.frame, function.selection or ())
             else:
-                value = function.function(self.make_argument(sample))
+                argument = self.make_argument(sample)
+                with self.watch_function(subject):
+                    value = function.function(argument)
         flat = _flatten(function, value)
         if self.definition.is_batched and not flat.has_rows:
             raise SaveError(
@@ -223,7 +253,8 @@ class PlainEnsemble:
 
     def predict(self, model: Model, arguments: Flat) -> Flat:
         """Return one member's output."""
-        with _running(f"member '{model.name}'"):
+        subject = f"member '{model.name}'"
+        with self.watch_member(subject), _running(subject):
             if model.name in self.calls:
                 output = self._call_model(model, arguments)
             else:
@@ -267,6 +298,7 @@ class PlainEnsemble:
         awaits_rule = self.definition.has_postprocess and self.apply_rule is None
         if self.definition.combine is None or awaits_rule:
             return []
+        self.check_unsealed()
         if self.keeps_state and self._last_preprocessed is not sample:
             for function in self.definition.functions:
                 self.call_function(function, sample)
@@ -277,7 +309,9 @@ class PlainEnsemble:
             values = self.apply_rule(outputs)
         subject = f"function '{self.definition.last_function}'"
         with _running(subject, LastFunctionError):
-            result = self.definition.combine(values, self.make_argument(sample))
+            argument = self.make_argument(sample)
+            with self.watch_function(subject):
+                result = self.definition.combine(values, argument)
         may_be_columns = self.definition.takes_frames and isinstance(result, tuple)
         with _running(subject, TupleResultError if may_be_columns else SaveError):
             by_record = split_result(result, len(sample.frame)) if self.definition.takes_frames else [result]

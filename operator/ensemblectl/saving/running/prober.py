@@ -1,6 +1,7 @@
 """Runs the user's code on synthetic inputs, for which it was never written.
 
-Such a call may raise, warn, print or never return. None of that reaches the user, who did not pass that input.
+Such a call may raise, warn, print, send an alert or never return. None of that reaches the user, who did not pass that
+input.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from contextlib import AbstractContextManager, contextmanager, redirect_stderr, 
 from typing import ParamSpec, TypeVar
 
 import numpy as np
+
+from ensemblectl.saving.running.side_effects import PreventedEffect, prevent_sending
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -43,6 +46,7 @@ class Prober:
         """The longest duration of the whole ensemble on records of `data`."""
         self.timeouts = 0
         """The number of calls that were interrupted."""
+        self._prevented_effect: str | None = None
 
     def attempt(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T | None:
         """Return the result of a call, or None if it fails or exceeds the time limit."""
@@ -50,22 +54,30 @@ class Prober:
         seconds = max(least_seconds, _SLOWDOWN * self.slowest_seconds)
         with silence_output():
             try:
-                with _limit_time(seconds):
+                with prevent_sending(), _limit_time(seconds):
                     return function(*args, **kwargs)
             except _Timeout:
                 self.timeouts += 1
+            except PreventedEffect as effect:
+                self._prevented_effect = str(effect)
             except (Exception, SystemExit):  # the user's code may raise anything
                 return None
         return None
 
     def list_warnings(self) -> list[str]:
         """Report the checks that have not run."""
-        if not self.timeouts:
-            return []
-        return [
-            f"your code was too slow on {self.timeouts} synthetic inputs, such as long texts, so these are unchecked; "
-            "add such records to `data` if clients will send them"
-        ]
+        messages = []
+        if self.timeouts:
+            messages.append(
+                f"your code was too slow on {self.timeouts} synthetic inputs, such as long texts, so these are "
+                "unchecked; add such records to `data` if clients will send them"
+            )
+        if self._prevented_effect is not None:
+            messages.append(
+                f"your code {self._prevented_effect} for a synthetic input, which was stopped before that; add such a "
+                "record to `data`, so that the server knows about this side effect"
+            )
+        return messages
 
 
 def call_with_limit(function: Callable[[], _T], seconds: float) -> _T:

@@ -9,13 +9,14 @@ from itertools import islice
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.compare.requests import ClockUse, Provenance, RowBatch, StoredRequest, Tensors
+from ensemble_runtime.compare.requests import ClockUse, Provenance, RecordCosts, RowBatch, StoredRequest, Tensors
 from ensemble_runtime.compare.samples import SampleBatch, Samples
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.verification import list_compactable_outputs
 from ensemble_runtime.functions.member import concatenate
 from ensemble_runtime.transforms.base import slice_rows
 from ensemble_runtime.verification.digests import hash_ensemble, hash_members, hash_rule, hash_transforms
+from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.verify.samples import MAX_WHOLE_BYTES, TARGET_BYTES, count_batch_bytes
 
 _ROWS = 64
@@ -23,8 +24,9 @@ _REQUEST_ROWS = 32
 """The first request leaves some rows for the probes with missing values."""
 
 
-def build_samples(spec: EnsembleSpec, requests: Sequence[StoredRequest], clock: ClockUse) -> Samples:
+def build_samples(spec: EnsembleSpec, stored: StoredCases, clock: ClockUse, costs: RecordCosts | None) -> Samples:
     """Return the requests, and some of their rows for the checks of the cells and of the rule."""
+    requests = stored.cases
     if not spec.transforms:
         requests = list(map(_use_records_as_rows, requests))
     members = {name: digests for name, digests in hash_members(spec).items() if name not in clock.members}
@@ -34,7 +36,7 @@ def build_samples(spec: EnsembleSpec, requests: Sequence[StoredRequest], clock: 
         batches = [batch.compact(names) for batch in batches]
     if sum(map(count_batch_bytes, batches)) > MAX_WHOLE_BYTES:
         batches = []
-    provenance = Provenance(hash_transforms(spec), hash_ensemble(spec), clock)
+    provenance = Provenance(hash_transforms(spec), hash_ensemble(spec), clock, tuple(stored.synthetic), costs)
     return Samples(
         members, batches, as_trained=tuple(members), rule=hash_rule(spec), requests=requests, provenance=provenance
     )

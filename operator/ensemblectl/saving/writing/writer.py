@@ -81,6 +81,8 @@ class FolderWriter:
             spec["transforms"][0]["options"]["varyingResults"] = list(map(list, definition.varying))
         if self.observation.has_list_records:
             spec["transforms"][0]["options"]["listRecords"] = True
+        if self.observation.plain.is_sealed:
+            spec["transforms"][0]["options"]["sideEffects"] = True
         if self.observation.gpu is not None:
             spec["transforms"][0]["options"]["gpu"] = self.observation.gpu.model_dump(by_alias=True)
         originals = self._write_originals(spec["members"], warnings)
@@ -99,7 +101,9 @@ class FolderWriter:
         # The digests are those of the manifest as every reader sees it.
         manifest = self.folder / MANIFEST
         manifest.write_text(format_manifest(self.name, spec), "utf-8")
-        samples = build_samples(read_manifest(manifest).ensemble.spec, stored.cases, self.observation.clock)
+        samples = build_samples(
+            read_manifest(manifest).ensemble.spec, stored, self.observation.clock, self.observation.costs
+        )
         verification = {"uri": f"file://./{SAMPLES}", "sha256": write_samples(self.folder / SAMPLES, samples)}
         manifest.write_text(format_manifest(self.name, spec | {"verification": verification}), "utf-8")
         return samples

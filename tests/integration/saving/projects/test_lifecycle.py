@@ -34,14 +34,16 @@ def list_digests(folder):
 
 
 @pytest.mark.slow
-def test_retraining_changes_only_its_files_and_switches_in_place(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_log", [False, True])
+def test_retraining_changes_only_its_files_and_switches_in_place(tmp_path, monkeypatch, has_log):
     (tmp_path / "scratch").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "scratch"))
     folder = tmp_path / "saved"
-    settings = {"spec": {"rollout": {"analysis": {"minRows": 50}}}}
+    settings = {} if has_log else {"spec": {"rollout": {"analysis": {"minRows": 50}}}}
 
     def save(slope):
-        project = write_scaled_project(tmp_path / "project", slope)
+        project = write_scaled_project(tmp_path / "project", slope, has_log=has_log)
+        (project.root / "requests.log").touch()
         expected = list_prices(project.predict(RECORDS))
         data = project.root / "records.jsonl"
         report = ensemblectl.save(folder, predict="infer:predict", data=data, project=project.root, manifest=settings)

@@ -24,7 +24,7 @@ COUNTER = itertools.count()
 
 def find_varying(predict):
     arguments = read_arguments({}, None, [{"x": 1.5}, {"x": 2.5}], predict=predict, batched=False)
-    return run_reference(arguments.definition, arguments.sample, Progress()).varying
+    return run_reference(arguments.definition, arguments.sample, Progress(), arguments.ledger).varying
 
 
 @pytest.mark.parametrize(

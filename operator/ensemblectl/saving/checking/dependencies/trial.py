@@ -24,6 +24,7 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.config import Member
+from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.functions.project.scratch import is_in_scratch
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
@@ -137,6 +138,8 @@ class _Trial:
 
     def _check_functions(self) -> None:
         chain = load_chain(self._ensemble, fetch_transform_files(self._ensemble, self._folder))
+        if has_side_effects(self._ensemble):
+            return
         check = TransformCheck(chain, self._samples.provenance.clock)
         with self._observe():
             for request in self._samples.requests:

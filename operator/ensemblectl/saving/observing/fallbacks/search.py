@@ -9,7 +9,14 @@ from typing import NamedTuple
 
 from ensemble_runtime.functions.adapters import forward_record, preprocess_forwarded, zip_columns
 from ensemble_runtime.functions.layout import Record
-from ensemblectl.saving.errors import DependenceError, LastFunctionError, SaveError, TupleResultError, UnsendableError
+from ensemblectl.saving.errors import (
+    DependenceError,
+    LastFunctionError,
+    MemberEffectError,
+    SaveError,
+    TupleResultError,
+    UnsendableError,
+)
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 
@@ -34,7 +41,7 @@ def run_with_fallbacks(
     plain = PlainEnsemble(definition)
     try:
         return plain, run_sample(plain)
-    except DependenceError:
+    except (DependenceError, MemberEffectError):
         raise
     except SaveError as error:
         failure = error
@@ -44,7 +51,7 @@ def run_with_fallbacks(
         raise failure
     try:
         plain, runs = run_with_fallbacks(fallback.definition, record, run_sample)
-    except DependenceError:
+    except (DependenceError, MemberEffectError):
         raise
     except SaveError as error:
         if fallback.condition is not None and str(error) != str(failure):

@@ -132,3 +132,15 @@ def _is_same(together: Run, runs: Sequence[Run]) -> bool:
 
 def _has_same_outputs(together: Run, row: int, run: Run) -> bool:
     return all(is_same_output(flat.take_rows([row]), run.outputs[name]) for name, flat in together.outputs.items())
+
+
+def compare_with_batches(runs: Sequence[Run], batches: Sequence[Run]) -> None:
+    """Raise `DependenceError` if a record has had another result in one of these batches. No code runs."""
+    by_position = {run.sample.positions[0]: run for run in runs}
+    for batch in batches:
+        rows = [row for row, position in enumerate(batch.sample.positions) if position in by_position]
+        alone = [by_position[batch.sample.positions[row]] for row in rows]
+        outputs = {name: flat.take_rows(rows) for name, flat in batch.outputs.items()}
+        results = [batch.results[row] for row in rows] if batch.results else ()
+        if not _is_same(replace(batch, outputs=outputs, results=results), alone):
+            raise describe_dependence(_SUBJECT)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 from ensemble_runtime.compare.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
@@ -18,9 +19,10 @@ from ensemble_runtime.transforms.records import MemberCall, Members, Place
 from ensemblectl.saving.observing.cases import stack_results
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.observing.predict.tracing import TracedCall
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import encode_sample, encode_texts
-from ensemblectl.saving.running.plain import Run
+from ensemblectl.saving.running.plain import Flat, Run
 from ensemblectl.saving.tensors.signature import Signature
 
 
@@ -48,10 +50,20 @@ class CaseRecorder(Members):
         self._batches = []
         with self._router.install(), self._router.activate(RecordCalls(self)):
             served = compute_results(self._plain, self._plain.program.call, run.sample)
+        return self._build_request(run), served
+
+    def repeat_calls(self, run: Run, calls: Sequence[TracedCall]) -> tuple[StoredRequest, list[Flat]]:
+        """Like `record_case`, but run only the recorded calls of the record, and return their outputs."""
+        self._batches = []
+        with self._router.install(), self._router.activate(RecordCalls(self)):
+            served = list(map(self._plain.program.repeat_call, calls))
+        return self._build_request(run), served
+
+    def _build_request(self, run: Run) -> StoredRequest:
         if not self._plain.program.models:  # a replica checks only the requests that have rows
             self._batches.append(self._example)
         inputs = encode_sample(self._signature.layout.record, run.sample)
-        return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), self._batches), served
+        return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), self._batches)
 
     def choose_place(self, member: str, size: int) -> Place:
         """See `Members.choose_place`."""

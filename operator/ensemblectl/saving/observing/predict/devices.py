@@ -17,15 +17,19 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.functions.layout import GpuLayout
 from ensemblectl.messages import format_names
-from ensemblectl.saving.observing.observation import Observation, Workspace
+from ensemblectl.saving.observing.observation import Observation
 from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags
+from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble
 
 if TYPE_CHECKING:
     from ensemblectl.saving.observing.predict.gpu_use import GpuUse
 
+MIN_RESERVED_ROWS = 2
+_TIMED_RECORDS = 8
 _MAX_LIGHT_VALUES = 2**20
 """A record's own operators may process so many values on a CPU, which is a few passes over a photo of 224 x 224."""
 _MEMORY_HEADROOM = 1.25
@@ -34,18 +38,30 @@ _MEMORY_STEP_MIB = 64
 """The memory is rounded up to this, and gets one more step for the workspaces of cuBLAS."""
 
 
-def find_gpu_use(workspace: Workspace, definition: Definition, count: int) -> GpuUse | None:
-    """Return what the first records compute on GPUs, or None if they use none."""
+def may_use_gpu() -> bool:
+    """Return whether torch has initialized CUDA."""
     torch = sys.modules.get("torch")
-    if torch is None or not torch.cuda.is_initialized():
+    return torch is not None and bool(torch.cuda.is_initialized())
+
+
+def count_reserved_rows(rows: int) -> int:
+    """Return how many of the last runs of a function with side effects go to `find_gpu_use`."""
+    return min(max(MIN_RESERVED_ROWS, rows // 3), 2 * _TIMED_RECORDS)
+
+
+def find_gpu_use(definition: Definition, sample: Sample, progress: Progress, *, runs_once: bool) -> GpuUse | None:
+    """Return what some records compute on GPUs, or None. With `runs_once`, other records are timed than observed."""
+    if not may_use_gpu():
         return None
     from ensemblectl.saving.observing.predict.gpu_use import observe_gpu_use  # it imports torch
 
-    workspace.progress.show("observing the use of the GPU")
+    progress.show("observing the use of the GPU")
     assert definition.combine is not None
     compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
-    records = [partial(compute, workspace.sample.take([row])) for row in range(count)]
-    use = observe_gpu_use(definition.combine, {model.name: model.original for model in definition.models}, records)
+    records = [partial(compute, sample.take([row])) for row in range(len(sample.records))]
+    observed, timed = (records[::2], records[1::2]) if runs_once else (records, records[:_TIMED_RECORDS])
+    models = {model.name: model.original for model in definition.models}
+    use = observe_gpu_use(definition.combine, models, observed, timed)
     return use if use.devices else None
 
 

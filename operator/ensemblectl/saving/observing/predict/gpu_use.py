@@ -31,7 +31,6 @@ from ensemblectl.saving.reading.cpu_calls import PRECISIONS, skip_compilation
 _PRODUCTS = re.compile(r"mm$|conv(olution|\dd|_)|linear|matmul|einsum|attention|lstm|gru|rnn|transformer")
 """The operators whose dtype is the precision of a network."""
 _TRANSFERS = {"_local_scalar_dense", "_to_copy", "copy_", "item", "lift_fresh", "to"}
-_TIMED_RECORDS = 8
 
 
 @dataclass
@@ -55,8 +54,13 @@ class GpuUse:
     record_seconds: float = 0.0
 
 
-def observe_gpu_use(function: Any, models: Mapping[str, Any], records: Sequence[Callable[[], object]]) -> GpuUse:
-    """Return what a function does on GPUs. Each of `records` calls it once."""
+def observe_gpu_use(
+    function: Any,
+    models: Mapping[str, Any],
+    records: Sequence[Callable[[], object]],
+    timed: Sequence[Callable[[], object]],
+) -> GpuUse:
+    """Return what a function does on GPUs. Each of `records` and of `timed` calls it once."""
     observer = _Observer()
     budget = SampleBudget()
     with ExitStack() as undoing:
@@ -77,7 +81,7 @@ def observe_gpu_use(function: Any, models: Mapping[str, Any], records: Sequence[
     resident = [*observer.tensors.keys(), *filter(_is_on_gpu, Reachable(function).tensors)]
     observer.use.memory_bytes = peak_bytes + _sum_storage_bytes(resident)
     if observer.use.devices:
-        observer.use.record_seconds = _time_records(records[:_TIMED_RECORDS])
+        observer.use.record_seconds = _time_records(timed)
     return observer.use
 
 

@@ -23,12 +23,15 @@ _BATCH_RECORDS = 64
 _NEIGHBOURS = 8
 
 
-def check_batches(plain: PredictEnsemble, runs: Sequence[Run], record: Record) -> Run:
-    """Return the run of one batch. If only an odd record changes its neighbours, a server will pass single records.
+def check_batches(plain: PredictEnsemble, runs: Sequence[Run], record: Record) -> list[Run]:
+    """Return the run of a batch, or none. If only an odd record changes its neighbours, a server passes single ones.
 
     Raises:
         SaveError: The records of `data` get other results together than alone.
     """
+    if plain.is_sealed:
+        _pass_single_records(plain, "its side effects allow no check that the records of a batch are independent")
+        return []
     if len(runs) < 2:
         raise SaveError("data: batched=True needs several records, which show whether rows depend on each other")
     together = _run_together(plain, runs[:_BATCH_RECORDS])
@@ -40,15 +43,19 @@ def check_batches(plain: PredictEnsemble, runs: Sequence[Run], record: Record) -
         odd = plain.try_change(first, changes)
         if odd is None or not plain.prober.attempt(_differs_together, plain, [odd, *runs[:_NEIGHBOURS]]):
             continue
-        assert plain.definition.predict is not None
-        layout = plain.definition.predict.model_copy(update={"runs_alone": True})
-        plain.definition = replace(plain.definition, predict=layout)
-        plain.notes.append(
-            f"function 'predict' gets one record at a time, which is slower, because an unusual value of "
-            f"'{next(iter(changes))}' changes its results for the other records of a batch"
+        name = next(iter(changes))
+        _pass_single_records(
+            plain, f"an unusual value of '{name}' changes its results for the other records of a batch"
         )
         break
-    return together
+    return [together]
+
+
+def _pass_single_records(plain: PredictEnsemble, cause: str) -> None:
+    assert plain.definition.predict is not None
+    layout = plain.definition.predict.model_copy(update={"runs_alone": True})
+    plain.definition = replace(plain.definition, predict=layout)
+    plain.notes.append(f"function 'predict' gets one record at a time, which is slower, because {cause}")
 
 
 def _run_together(plain: PredictEnsemble, runs: Sequence[Run]) -> Run | None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.backends.checks import summarize_error
@@ -16,25 +16,27 @@ from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.functions.predict.methods import CALL
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import DependenceError, SaveError
-from ensemblectl.saving.observing.cases import limit_cases
+from ensemblectl.saving.observing.cases import StoredCases, limit_cases
 from ensemblectl.saving.observing.clock import find_clock_use
 from ensemblectl.saving.observing.independence import extend_categories
 from ensemblectl.saving.observing.keys import describe_keys
 from ensemblectl.saving.observing.nulls import choose_nulls
-from ensemblectl.saving.observing.observation import Observation, SampleBudget, Workspace
+from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.cases import CaseRecorder
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.independence import check_batches
 from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_members, plan_placeholder
+from ensemblectl.saving.observing.predict.recording import Recording, begin_recording, mask_varying
 from ensemblectl.saving.observing.predict.reference import Reference, run_reference
-from ensemblectl.saving.observing.predict.results import compare_results, compute_results
-from ensemblectl.saving.observing.predict.tracing import ImportedProgram, ProgramCopy, Tracer
+from ensemblectl.saving.observing.predict.results import compare_results
+from ensemblectl.saving.observing.predict.tracing import ImportedProgram, ProgramCopy, Trace
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
 from ensemblectl.saving.reading.records.plain_results import Result
-from ensemblectl.saving.running.plain import PlainEnsemble, Run, measure_flats
+from ensemblectl.saving.running.equality import is_same_output
+from ensemblectl.saving.running.plain import Run
 from ensemblectl.saving.running.user_state import preserve_user_state
 from ensemblectl.saving.tensors.null_words import add_literal_values
 from ensemblectl.saving.tensors.padding import add_paddings
@@ -46,18 +48,18 @@ if TYPE_CHECKING:
 
 _WHOLE = "predict"
 """The name of the only member, if no call is planned."""
-_CALL_BYTES = 2**18
-"""Each call counts as this much memory too, which limits the sample of a function with long loops."""
 
 
-@dataclass(frozen=True)
-class _Trace:
-    tracer: Tracer
-    result: Result
-
-
-def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitStack) -> Observation:
+def observe_predict(
+    workspace: Workspace,
+    definition: Definition,
+    cleanup: ExitStack,
+    reference: Reference | None = None,
+    recording: Recording | None = None,
+) -> Observation:
     """Return the plan of a function. `cleanup` restores the user's objects, once they have been written.
+
+    See `Arguments` for `reference` and `recording`.
 
     Raises:
         SaveError: The function fails or is random, or cannot be served even on its own methods.
@@ -67,11 +69,23 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
         from ensemblectl.saving.observing.predict.torch_state import preserve_modules  # it imports torch
 
         cleanup.enter_context(preserve_modules(modules))
-    reference = _provide_reference(workspace, definition)
+    reference = reference or _provide_reference(workspace, definition)
     definition = replace(definition, varying=reference.varying)
     expected = [result.mask(reference.varying) for result in reference.results]
 
-    use = devices.find_gpu_use(workspace, definition, len(expected))
+    if recording is None:
+        rows, recording = begin_recording(workspace, definition, len(expected))
+        expected = [expected[row] for row in rows]
+        if workspace.ledger.has_side_effects:
+            workspace = replace(workspace, sample=workspace.sample.take(rows))
+    return _plan_function(workspace, definition, expected, recording, cleanup)
+
+
+def _plan_function(
+    workspace: Workspace, definition: Definition, expected: Sequence[Result], recording: Recording, cleanup: ExitStack
+) -> Observation:
+    """Return the plan with members, or else that in which every model runs as it is."""
+    use = recording.gpu_use
     kept_use = use if workspace.allows_gpus else None
 
     reason = _explain_whole_function(definition, kept_use)
@@ -81,7 +95,7 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
         devices.keep_precisions(current.models, kept_use)
         cleanup.enter_context(preserve_user_state(current))
         try:
-            observation = _observe(workspace, current, expected)
+            observation = _observe(workspace, current, expected, recording)
         except DependenceError:
             raise
         except SaveError as error:
@@ -91,7 +105,7 @@ def observe_predict(workspace: Workspace, definition: Definition, cleanup: ExitS
             if reason is None:
                 return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
-    observation = _observe(workspace, devices.describe_program(definition, use), expected)
+    observation = _observe(workspace, devices.describe_program(definition, use), expected, recording)
     if kept_use is not None:
         return devices.place_on_gpus(observation, kept_use, reason)
     observation = replace(observation, calls={_WHOLE: f"every model runs as it is, because {reason}"})
@@ -112,10 +126,10 @@ def _provide_reference(workspace: Workspace, definition: Definition) -> Referenc
     if definition.project is not None:
         return Reference(definition.project.results, definition.project.varying)
     with record_opened_files(get_captures().paths):
-        return run_reference(definition, workspace.sample, workspace.progress)
+        return run_reference(definition, workspace.sample, workspace.progress, workspace.ledger)
 
 
-def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result]) -> Observation:
+def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result], recording: Recording) -> Observation:
     """Raise `SaveError` with the reason, if `base` has models and no member can compute any of their calls."""
     assert base.combine is not None and base.predict is not None
     try:
@@ -124,18 +138,21 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result])
     except Exception as error:  # loading runs the methods of the user's objects
         raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
     started = time.monotonic()
-    traces = _trace_sample(workspace, base, program, len(expected))
-    record_seconds = (time.monotonic() - started) / len(traces)
+    traces = recording.provide_traces(workspace, base, program, len(expected))
+    if workspace.ledger.has_side_effects:
+        base, expected, traces = mask_varying(base, expected, traces)
+    record_seconds = max((time.monotonic() - started) / len(traces), min(trace.seconds for trace in traces))
     warnings = list(_describe_varying(base))
     drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
-        obstacles = trace.tracer.obstacles | obstacles
-    obstacles |= dict.fromkeys(program.stateful, "its own method leaves state behind")
+        obstacles = dict(trace.obstacles) | obstacles
+    obstacles |= program.unsuitable
     members = _plan_members(program, traces, obstacles)
 
     plain = PredictEnsemble(base, program, members)
     plain.prober.slowest_seconds = record_seconds
+    plain.is_sealed = workspace.ledger.has_side_effects
     runs = []
     for row, trace in enumerate(traces):
         exchanges = [member.exchanges[row] for member in members]
@@ -143,11 +160,8 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result])
 
     signature, probes = _derive_signature(workspace, plain, runs, warnings)
     recorder = CaseRecorder(plain, signature)
-    # The first request is the one that is profiled, so it must have a call.
-    by_calls = sorted(range(len(runs)), key=lambda row: not traces[row].tracer.calls)
-    requests = (_record_case(recorder, runs[row]) for row in by_calls)
-    first = next(requests)
-    cases = limit_cases([first], list(_record_probes(plain, signature, probes)), requests)
+    probe_requests = _record_probes(plain, signature, probes)
+    cases = _record_cases(recorder, runs, traces, probe_requests, is_sealed=plain.is_sealed)
     clock = find_clock_use(plain, signature, runs, warnings)
     if clock.results:
         clock = replace(clock, inputs=tuple(spec.name for spec in signature.inputs))
@@ -162,6 +176,7 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result])
         originals=base.models,
         calls=_describe_calls(plain, recorder.original_calls, obstacles),
         planned_models={member.pattern.call.model for member in members}.difference(obstacles),
+        costs=recording.measure_costs(traces, len(members)) if plain.is_sealed else None,
     )
 
 
@@ -171,33 +186,15 @@ def _describe_varying(definition: Definition) -> Iterator[str]:
         yield f"{names}: this part of the result changes with each call, so it is served, but never compared"
 
 
-def _plan_members(program: ProgramCopy, traces: Sequence[_Trace], obstacles: Mapping[str, str]) -> list[PlannedMember]:
+def _plan_members(program: ProgramCopy, traces: Sequence[Trace], obstacles: Mapping[str, str]) -> list[PlannedMember]:
     if not program.models:
         return [plan_placeholder(_WHOLE, len(traces))]
-    models = {name: model for name, model in program.originals.items() if name not in program.stateful}
-    members = plan_members(models, [trace.tracer.calls for trace in traces])
+    models = {name: model for name, model in program.originals.items() if name not in program.unsuitable}
+    members = plan_members(models, [trace.calls for trace in traces])
     if not members:
         causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
         raise SaveError("; ".join(["no call of a model in `members` can be planned", *causes[:1]]))
     return members
-
-
-def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, count: int) -> list[_Trace]:
-    plain = PlainEnsemble(base)
-    traces = []
-    budget = SampleBudget()
-    for row in range(count):
-        workspace.progress.show(f"tracing the calls: {row:,} of {count:,} records")
-        tracer = Tracer(program)
-        try:
-            (result,) = compute_results(plain, tracer.call, workspace.sample.take([row]))
-        except SaveError as error:
-            raise SaveError(f"from its pickle, {error}" if base.project is None else str(error)) from error
-        traces.append(_Trace(tracer, result))
-        size = sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in tracer.calls)
-        if budget.is_spent(len(traces), size):
-            break
-    return traces
 
 
 def _measure_drift(
@@ -229,7 +226,7 @@ def _derive_signature(
     if plain.definition.takes_frames:
         record = extend_categories(plain, runs[0], record)
     assert plain.definition.predict is not None
-    batches = [check_batches(plain, runs, record)] if plain.definition.predict.is_batched else []
+    batches = check_batches(plain, runs, record) if plain.definition.predict.is_batched else []
     # The rows of a batch count as those of one record, which a member may have to see together.
     batches = [replace(run, sample=runs[0].sample, results=()) for run in _list_rounds(batches)]
     probes = run_probes(plain, sample, record, workspace.make_folder(), has_dtypes=hasattr(workspace.data, "dtypes"))
@@ -248,6 +245,22 @@ def _list_rounds(runs: Sequence[Run]) -> list[Run]:
     return rounds
 
 
+def _record_cases(
+    recorder: CaseRecorder,
+    runs: Sequence[Run],
+    traces: Sequence[Trace],
+    probes: Iterable[StoredRequest],
+    *,
+    is_sealed: bool,
+) -> StoredCases:
+    def record(row: int) -> StoredRequest:
+        return _repeat_calls(recorder, runs[row], traces[row]) if is_sealed else _record_case(recorder, runs[row])
+
+    # The first request is the one that is profiled, so it must have a call.
+    first, *others = sorted(range(len(runs)), key=lambda row: not traces[row].calls)
+    return limit_cases([record(first)], list(probes), map(record, others))
+
+
 def _record_case(recorder: CaseRecorder, run: Run) -> StoredRequest:
     try:
         request, served = recorder.record_case(run)
@@ -256,6 +269,16 @@ def _record_case(recorder: CaseRecorder, run: Run) -> StoredRequest:
     differing, _ = compare_results(run.results, served, tolerances.FP32)
     if differing:
         raise SaveError("its result changes when the arguments and outputs of its models are sent as tensors")
+    return request
+
+
+def _repeat_calls(recorder: CaseRecorder, run: Run, trace: Trace) -> StoredRequest:
+    try:
+        request, outputs = recorder.repeat_calls(run, trace.calls)
+    except Exception as error:  # the user's models may raise anything
+        raise SaveError(f"a recorded call of a model fails with {summarize_error(error)}") from error
+    if not all(map(is_same_output, [call.output for call in trace.calls], outputs)):
+        raise SaveError("the output of a model changes when its arguments and outputs are sent as tensors")
     return request
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle, islice
+from typing import Any
 
 from ensemble_runtime.compare import tolerances
 from ensemblectl.saving.errors import SaveError
@@ -17,6 +18,7 @@ from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
 from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble
 
 _MAX_RECORDS = 128
@@ -41,16 +43,31 @@ class Reference:
         return replace(self, results=[result.without_objects() for result in self.results])
 
 
-def run_reference(
-    definition: Definition, sample: Sample, progress: Progress, repetition_seconds: float = _REPETITION_SECONDS
-) -> Reference:
-    """Return the results of the user's own function and objects.
+def run_reference(definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger) -> Reference:
+    """Return the results of the user's own function and objects. Unless it has side effects, some are repeated.
 
     Raises:
         SaveError: The function fails, or its predictions are random.
     """
+    reference = run_first_pass(definition, sample, progress, ledger)
+    return reference if ledger.has_side_effects else repeat_records(definition, sample, reference)
+
+
+def run_watched(definition: Definition, function: Callable[[Any], Any], sample: Sample, ledger: RunLedger) -> Result:
+    """Return the result of one record, and enter its run and its side effect in the ledger.
+
+    Raises:
+        SaveError: The function fails.
+    """
+    plain = PlainEnsemble(definition)
+    plain.watch_function = ledger.observe
+    ledger.count_run(sample)
+    return compute_results(plain, function, sample)[0]
+
+
+def run_first_pass(definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger) -> Reference:
+    """Run each of the first records once; see `run_reference`."""
     assert definition.combine is not None
-    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
     count = min(len(sample.records), _MAX_RECORDS)
     results: list[Result] = []
     reference = Reference(results)
@@ -58,15 +75,24 @@ def run_reference(
     for row in range(count):
         progress.show(f"running plain Python: {row:,} of {count:,} records")
         try:
-            results += compute(sample.take([row]))
+            results.append(run_watched(definition, definition.combine, sample.take([row]), ledger))
         except SaveError as error:
             error.args = (f"{error}, for record {sample.positions[row] + 1}",)
             raise
         reference = reference.add_varying(varying.find_timestamps(results[-1]))
         if budget.is_spent(len(results), sum(values.nbytes for values in results[-1].values())):
             break
+    return reference
 
-    deadline = time.monotonic() + repetition_seconds
+
+def repeat_records(
+    definition: Definition, sample: Sample, reference: Reference, seconds: float = _REPETITION_SECONDS
+) -> Reference:
+    """Return the reference with the parts that change between two runs of a record; see `run_reference`."""
+    assert definition.combine is not None
+    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
+    results = reference.results
+    deadline = time.monotonic() + seconds
     for row in islice(cycle(range(len(results))), _REPETITIONS):
         reference = _check_repetition(reference, row, compute(sample.take([row]))[0])
         if time.monotonic() > deadline:

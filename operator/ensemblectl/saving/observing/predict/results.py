@@ -25,10 +25,12 @@ def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample
     """
     layout = plain.definition.predict
     assert layout is not None
+    plain.check_unsealed()
     takes_lists = layout.is_batched and not plain.definition.takes_frames
     argument = list(map(plain.make_record, sample.records)) if takes_lists else plain.make_argument(sample)
     try:
-        result = function(argument)
+        with plain.watch_function("function 'predict'"):
+            result = function(argument)
         by_record = split_result(result, len(sample.records)) if layout.is_batched else [result]
         return [Result(value, is_named=has_names(value)).mask(plain.definition.varying) for value in by_record]
     except Exception as error:  # the user's code may raise anything

@@ -19,9 +19,16 @@ from ensemble_runtime.functions.predict.arguments import needs_gradients
 from ensemble_runtime.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
 from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.functions.structures import flatten_arguments, flatten_output, to_array
+from ensemblectl.saving.observing.predict.results import compute_results
 from ensemblectl.saving.packing.pickling import pickle_objects
-from ensemblectl.saving.reading.definition import Kind, Model
-from ensemblectl.saving.running.plain import Flat, copy_leaf
+from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf, measure_flats
+from ensemblectl.saving.running.side_effects import SideEffectWatch
+
+_CALL_BYTES = 2**18
+"""Each call counts as this much memory too, which limits the sample of a function with long loops."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +44,23 @@ class TracedCall:
     """The CPU time of the own method."""
 
 
+@dataclass(frozen=True)
+class Trace:
+    """One run of a record."""
+
+    calls: Sequence[TracedCall]
+    obstacles: Mapping[str, str]
+    """See `Tracer.obstacles`."""
+    result: Result
+    seconds: float
+    """The CPU time of the whole run."""
+
+    @property
+    def size(self) -> int:
+        """About the bytes of its calls."""
+        return sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in self.calls)
+
+
 class ProgramCopy:
     """`predict` and its models, from their pickle. They share no object with the user's."""
 
@@ -50,13 +74,29 @@ class ProgramCopy:
         self._objects = load_pickle(io.BytesIO(pickled.content), placement)
         self.models: Mapping[str, Any] = self._objects[MODELS_KEY]
         self.states = {name: ModelState(model) for name, model in self.models.items()}
-        self.stateful: set[str] = set()
-        """The models whose own methods leave state behind."""
+        self.unsuitable: dict[str, str] = {}
+        """By model, why none of its calls may go to a member."""
 
     def call(self, argument: Any) -> Any:
         """Return the function's result."""
-        with apply_placement(self._placement), _replace_modules(self._objects[MODULES_KEY]):
+        with self._activate():
             return self._objects["predict"](argument)
+
+    def repeat_call(self, call: TracedCall) -> Flat:
+        """Return the output of a traced call, without the function around it."""
+        args, kwargs = call.arguments.copy_value()
+        with self._activate():
+            return _copy_output(getattr(self.models[call.model], call.method)(*args, **kwargs))
+
+    @contextmanager
+    def _activate(self) -> Iterator[None]:
+        with apply_placement(self._placement), _replace_modules(self._objects[MODULES_KEY]):
+            yield
+
+    def is_torch_module(self, name: str) -> bool:
+        """Return whether a model is one."""
+        torch = sys.modules.get("torch")
+        return torch is not None and isinstance(self.models[name], torch.nn.Module)
 
     def list_methods(self, name: str) -> Sequence[str]:
         """Return the methods of a model whose calls may be planned."""
@@ -71,8 +111,17 @@ class ImportedProgram(ProgramCopy):
         self.widens_halves = widens_halves
         self.models = {model.name: model.original for model in models}
         self.states = {name: ModelState(model) for name, model in self.models.items()}
-        self.stateful = set()
+        self.unsuitable = {}
         self._function = function
+
+    def add_model(self, name: str, model: Any) -> None:
+        """Trace the calls of a further model from now on."""
+        self.models = {**self.models, name: model}
+        self.states[name] = ModelState(model)
+
+    @contextmanager
+    def _activate(self) -> Iterator[None]:
+        yield
 
     def call(self, argument: Any) -> Any:
         """See `ProgramCopy.call`."""
@@ -80,7 +129,7 @@ class ImportedProgram(ProgramCopy):
 
     def list_methods(self, name: str) -> Sequence[str]:
         """A module's own `predict` has no export, but the forward pass within it does."""
-        return (CALL, "forward") if self.originals[name].kind is Kind.TORCH else ROUTED_METHODS
+        return (CALL, "forward") if self.is_torch_module(name) else ROUTED_METHODS
 
 
 @contextmanager
@@ -97,13 +146,20 @@ def _replace_modules(modules: Mapping[str, Any]) -> Iterator[None]:
 class Tracer:
     """Runs the function on the own methods, and records the outermost calls."""
 
-    def __init__(self, program: ProgramCopy, before_call: Callable[[Sequence[Any]], None] | None = None) -> None:
-        """`before_call` gets the arrays of each call."""
+    def __init__(
+        self,
+        program: ProgramCopy,
+        before_call: Callable[[Sequence[Any]], None] | None = None,
+        *,
+        watches_models: bool = False,
+    ) -> None:
+        """`before_call` gets the arrays of each call. `watches_models` finds the calls that have side effects."""
         self.calls: list[TracedCall] = []
         self.obstacles: dict[str, str] = {}
         """By model, why some call of it cannot go to a member."""
         self._program = program
         self._before_call = before_call
+        self._watches_models = watches_models
         self._thread = threading.local()
 
     def call(self, argument: Any) -> Any:
@@ -126,21 +182,22 @@ class Tracer:
             self._before_call(() if arguments is None else arguments.leaves)
         is_unchanged = self._check_state(name)
 
+        watch = SideEffectWatch()
         started = time.process_time()
         self._thread.is_in_call = True
         try:
-            with self._record_writes(name) as written:
+            with self._record_writes(name) as written, watch.observe() if self._watches_models else nullcontext():
                 output = own(*args, **kwargs)
         finally:
             self._thread.is_in_call = False
         seconds = time.process_time() - started
 
-        if written or (is_unchanged and self._program.states[name].has_kept_state()):
-            self._program.stateful.add(name)
+        if watch.effect is not None:
+            self._program.unsuitable[name] = f"its own method {watch.effect}"
+        elif written or (is_unchanged and self._program.states[name].has_kept_state()):
+            self._program.unsuitable[name] = "its own method leaves state behind"
         elif is_unchanged and arguments is not None:
-            structure, leaves = flatten_output(output, keeps_objects=True, keeps_types=True)
-            arrays = [to_array(leaf).copy() for leaf in leaves]
-            self.calls.append(TracedCall(name, method, arguments, Flat(structure, arrays), seconds))
+            self.calls.append(TracedCall(name, method, arguments, _copy_output(output), seconds))
         return output
 
     def _check_state(self, name: str) -> bool:
@@ -154,7 +211,7 @@ class Tracer:
         return True
 
     def _record_writes(self, name: str) -> AbstractContextManager[Sequence[str]]:
-        if self._program.originals[name].kind is not Kind.TORCH:
+        if not self._program.is_torch_module(name):
             return nullcontext(())
         from ensemblectl.saving.observing.predict.torch_state import record_writes  # it imports torch
 
@@ -170,3 +227,20 @@ class Tracer:
             self.obstacles.setdefault(name, "the function takes gradients across its calls")
             return None
         return Flat(structure, list(map(copy_leaf, leaves)))
+
+
+def _copy_output(output: Any) -> Flat:
+    structure, leaves = flatten_output(output, keeps_objects=True, keeps_types=True)
+    return Flat(structure, [to_array(leaf).copy() for leaf in leaves])
+
+
+def trace_record(plain: PlainEnsemble, program: ProgramCopy, sample: Sample, *, watches_models: bool) -> Trace:
+    """Run the one record of a sample; see `Tracer`.
+
+    Raises:
+        SaveError: The function fails.
+    """
+    tracer = Tracer(program, watches_models=watches_models)
+    started = time.process_time()
+    (result,) = compute_results(plain, tracer.call, sample)
+    return Trace(tracer.calls, tracer.obstacles, result, time.process_time() - started)

@@ -3,52 +3,34 @@
 from __future__ import annotations
 
 import os
-import sys
 import sysconfig
-import traceback
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from functools import cache
 from pathlib import Path
 from typing import Any
+
+from ensemblectl.saving.packing.capture.audit import is_import_frame, list_calling_frames, receive_audit_events
 
 _MAX_PATHS = 4096
 _SYSTEM_FOLDERS = ("/dev", "/proc", "/sys", "/etc/localtime", "/etc/ssl", sysconfig.get_path("stdlib"))
 _LIBRARY_FOLDERS = {"site-packages", "dist-packages", "__pycache__", "zoneinfo"}
-_opened: ContextVar[set[str] | None] = ContextVar("opened", default=None)
 
 
 @contextmanager
 def record_opened_files(paths: set[str]) -> Iterator[None]:
     """Add each path that this thread opens in the block. Compiled libraries can open files unnoticed."""
-    _add_audit_hook()
-    token = _opened.set(paths)
-    try:
+    thread = threading.get_ident()
+
+    def handle_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in ("open", "sqlite3.connect") or threading.get_ident() != thread:
+            return
+        if len(paths) < _MAX_PATHS and not any(map(is_import_frame, list_calling_frames())):
+            with suppress(TypeError):  # a file descriptor
+                paths.add(os.fsdecode(arguments[0]))
+
+    with receive_audit_events(handle_event):
         yield
-    finally:
-        _opened.reset(token)
-
-
-@cache
-def _add_audit_hook() -> None:
-    """A hook cannot be removed, so a process gets only one."""
-    sys.addaudithook(_handle_event)
-
-
-def _handle_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event not in ("open", "sqlite3.connect"):
-        return
-    paths = _opened.get()
-    if paths is None or len(paths) >= _MAX_PATHS or _is_importing():
-        return
-    with suppress(TypeError):  # a file descriptor
-        paths.add(os.fsdecode(arguments[0]))
-
-
-def _is_importing() -> bool:
-    frames = traceback.walk_stack(sys._getframe())
-    return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in frames)
 
 
 def select_user_files(paths: Iterable[str]) -> set[Path]:

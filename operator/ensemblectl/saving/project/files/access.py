@@ -20,14 +20,15 @@ from types import FrameType, ModuleType
 from typing import Any
 from unittest.mock import patch
 
+from ensemblectl.saving.packing.capture.audit import is_import_frame, list_calling_frames, receive_audit_events
 from ensemblectl.saving.packing.user_code import is_user_source
+from ensemblectl.saving.running.side_effects import WRITE_FLAGS
 
 _MAX_INSPECTIONS = 512
 """The limit applies to each function, and to each line that calls a library."""
 _MAX_ITEMS = 256
 _MAX_PATH_CHARACTERS = 1024
 _MAX_TEXTS = 200_000
-_WRITE_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_TRUNC | os.O_EXCL
 _EXECUTE_MODULE = SourceFileLoader.exec_module
 _ENVIRONMENT_READER = os.environ.__getitem__.__code__
 _ENVIRONMENT_MODULES = ("os", "collections.abc", "_collections_abc")
@@ -59,34 +60,31 @@ class Accesses:
 
 
 class AccessRecorder:
-    """Records the accesses of all threads. Its audit hook stays for the life of the process."""
+    """Records the accesses of all threads."""
 
     def __init__(self) -> None:
         self.accesses = Accesses()
-        self._is_active = False
         self._inspections = Counter[object]()
         self._texts: set[tuple[str, bool]] = set()
-        sys.addaudithook(self._handle_event)
 
     @contextmanager
     def record(self) -> Iterator[None]:
         """Observe the block."""
-        self._is_active = True
         threading.settrace(self._trace_call)
         sys.settrace(self._trace_call)
         try:
-            with patch.object(SourceFileLoader, "exec_module", _execute_module):
+            with (
+                receive_audit_events(self._handle_event),
+                patch.object(SourceFileLoader, "exec_module", _execute_module),
+            ):
                 yield
         finally:
             sys.settrace(None)
             threading.settrace(None)
-            self._is_active = False
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_active:
-            return
         if event == "open":
-            self._add_opened(arguments[0], is_written=bool(arguments[2] & _WRITE_FLAGS))
+            self._add_opened(arguments[0], is_written=bool(arguments[2] & WRITE_FLAGS))
         elif event == "sqlite3.connect":
             name = os.fsdecode(arguments[0]).removeprefix("file:").partition("?")[0]
             self._add_opened(name, is_written=not os.path.lexists(name))
@@ -187,4 +185,4 @@ def _to_absolute(name: Any) -> str:
 
 
 def _is_import_lookup() -> bool:
-    return sys._getframe(2).f_code.co_filename.startswith("<frozen importlib")
+    return any(map(is_import_frame, islice(list_calling_frames(), 1)))

@@ -59,6 +59,10 @@ class ModelFinder:
         """Return the number of different models so far."""
         return len(self._found)
 
+    def list_found(self) -> list[FoundModel]:
+        """Return the models so far, which have no names yet."""
+        return list(self._found.values())
+
     @contextmanager
     def observe(self) -> Iterator[None]:
         """Observe the block, and the threads that it starts."""

@@ -53,6 +53,11 @@ def read_argument(manifest: object) -> Tree:
         raise SaveError(f"manifest: {error}; use only the types of JSON") from error
 
 
+def declares_side_effects(argument: Tree) -> bool:
+    """Return whether the settings declare side effects, for code that has some which `save` cannot observe."""
+    return get_value(argument, ("spec", "transforms", "Functions", "options", "sideEffects")) is True
+
+
 def apply_argument(tree: Tree, argument: Tree, *, has_tensors: bool = True) -> None:
     """Merge the settings into a manifest's tree.
 
