@@ -219,8 +219,9 @@ bench-real: $(DEV_READY) ## Published image and text models and tree folds, comp
 	$(BIN)/python -m benchmarks.workloads.real $(ARGS)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
-bench-score: $(DEV_READY) ## Throughput and peak memory of batch inference, compared with a PyTorch DataLoader loop
+bench-score: $(DEV_READY) ## Batch inference, compared with a PyTorch DataLoader loop and with scripts around saved functions
 	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.score_functions $(ARGS)
 
 bench-interfaces: $(DEV_READY) ## Time of a saved function through JSON, CSV, V2, gRPC and the Python client
 	$(BIN)/python -m benchmarks.serving.record_interfaces $(ARGS)

@@ -18,9 +18,10 @@ from ensemble_runtime.errors import EnsembleError
 from ensemblectl.client.explanations import Explanations, ExplanationTarget, explain_rows
 from ensemblectl.client.files import to_object_array
 from ensemblectl.client.inference import holds_json, mask_nan_labels, predict
+from ensemblectl.client.records import RecordClient
 from ensemblectl.client.results import list_rows
 from ensemblectl.client.unknown_categories import describe_unknown_categories
-from ensemblectl.data.memory import convert_rows
+from ensemblectl.data.memory import convert_rows, list_records
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 
@@ -86,21 +87,25 @@ class Ensemble:
 
         Returns:
             Results that differ in size, such as the masks of photos, are an array of arrays, and files are `bytes`.
-            Nested results are an array of dicts, lists and other values of JSON.
+            Nested results are an array of dicts, lists and other values of JSON, and so is each result of a saved
+            function that does not fit the dtype from its sample.
 
         Raises:
             EnsembleError: The rows do not match the inputs, a member failed, or the ensemble is closed.
         """
-        inputs = self._convert_rows(rows)
+        self._require_open()
         model = self._server.model
-        send = partial(
-            predict,
-            model,
-            inputs,
-            rows_per_request=self._server.request_rows,
-            parameters={"return_members": members, "disagreement": disagreement},
-            outputs=model.select_outputs(include),
-        )
+        parameters = {"return_members": members, "disagreement": disagreement}
+        requested = model.select_outputs(include)
+        request_rows = self._server.request_rows
+        records = list_records(rows, model) if model.takes_records else None
+        if records is None:
+            inputs = self._convert_rows(rows)
+            send = partial(
+                predict, model, inputs, rows_per_request=request_rows, parameters=parameters, outputs=requested
+            )
+        else:
+            send = partial(RecordClient(model, parameters).predict, records, request_rows)
         response = _call_in_thread(send)
         unknown_categories = describe_unknown_categories(response.unknown_categories)
         if unknown_categories:
@@ -133,9 +138,12 @@ class Ensemble:
         target = ExplanationTarget(output, class_name)
         return _call_in_thread(partial(explain_rows, self._server.model, inputs, target, is_private=True))
 
-    def _convert_rows(self, rows: object) -> dict[str, NDArray[Any]]:
+    def _require_open(self) -> None:
         if self._server.is_closed:
             raise EnsembleError("the ensemble is closed; call Ensemble.load again")
+
+    def _convert_rows(self, rows: object) -> dict[str, NDArray[Any]]:
+        self._require_open()
         return convert_rows(rows, self._server.model.inputs, partial(warnings.warn, stacklevel=3))
 
     def close(self) -> None:

@@ -46,12 +46,16 @@ class Echo:
 
 
 def save_echo(folder: Path, **serving: Any) -> Echo:
-    """Save the ensemble "saved". A ticket that ends in "crash", "kill" or "hang" does that after it is counted."""
+    """Save the ensemble "saved". A ticket that ends in "raise", "crash", "kill" or "hang" does that once counted."""
     ledger = str(folder / "ledger.txt")
 
     def echo(record):
         with open(ledger, "a") as file:  # noqa: PTH123
             file.write(record["ticket"] + "\n")
+        if record["ticket"].endswith("raise"):
+            raise ValueError("rejected")
+        if record["ticket"].endswith("slow"):
+            time.sleep(0.05)
         if record["ticket"].endswith("crash"):
             os._exit(3)
         if record["ticket"].endswith("kill"):

@@ -962,7 +962,8 @@ def predict(
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     parameters = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
     target = _choose_explanation(explain, explain_output, explain_class)
-    options = PredictOptions(reading, rows, parameters, include or (), save, id_column, target)
+    prints_json = output is not OutputFormat.TABLE
+    options = PredictOptions(reading, rows, parameters, include or (), save, id_column, target, prints_json)
     sys.exit(show_predictions(address, port, data, options, output))
 
 
@@ -1047,7 +1048,7 @@ def score(
         ensemblectl score ensemble.yaml --data photos/ --disagreement --out scores/
     """
     from ensemblectl.cli.commands.score import score_locally
-    from ensemblectl.score.pipeline import ScoreOptions
+    from ensemblectl.score.options import ScoreOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     target = _choose_explanation(explain, explain_output, explain_class)

@@ -22,6 +22,7 @@ from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.tables.json_values import JsonText
 from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
+from ensemble_runtime.util.http_response import RawResponse
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 from ensemblectl.client.connection import Connection, connect, run_concurrently
 from ensemblectl.client.files import (
@@ -58,13 +59,13 @@ _LENGTH_PREFIX_BYTES = 4
 
 ROW_ERROR_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
 """The statuses that one row can cause; a member may fail on a value such as an unknown token."""
-_ITEM_PREFIX = re.compile(r"(?<=^\d{3} )item 0: ")
-_ITEM_NUMBER = re.compile(r"(?<=^\d{3} item )\d+(?=: )")
+ITEM_PREFIX = re.compile(r"(?<=^\d{3} )item 0: ")
+ITEM_NUMBER = re.compile(r"(?<=^\d{3} item )\d+(?=: )")
 _PROGRESS_SECONDS = 1.0
 _JSON_HEADER_BYTES = 4096
 """An allowance for the part of a request that precedes its files."""
 
-_CONNECTIONS = 4
+CONNECTIONS = 4
 _MAX_ATTEMPTS = 100
 _BACKOFF_SECONDS = 0.1
 _MAX_BACKOFF_SECONDS = 5.0
@@ -82,20 +83,25 @@ def split_rows(server: ServedModel, arrays: Arrays, rows: int, max_rows: int, co
     """
     if sends_single_items(server, arrays):
         return [slice(row, row + 1) for row in range(rows)]
-    predicted_rate = server.predicted_rows_per_second
-    rows_in_time = max_rows if predicted_rate is None else int(predicted_rate * _TARGET_SECONDS / concurrency)
-    max_rows = min(max_rows, server.max_rows, rows_in_time)
-    max_bytes = _MAX_REQUEST_BYTES
-    if server.max_body_bytes is not None:
-        max_bytes = min(max_bytes, server.max_body_bytes - _JSON_HEADER_BYTES)
+    max_rows, max_bytes = limit_request(server, max_rows, concurrency)
     row_bytes = _measure_rows(arrays, rows)
     groups = _group_by_shape(arrays, rows)
     if len(groups) == 1:
-        return list(_split_by_size(row_bytes, max_rows, max_bytes))
+        return list(split_by_size(row_bytes, max_rows, max_bytes))
     requests: list[Rows] = []
     for indices in map(np.array, groups):
-        requests += [indices[part] for part in _split_by_size(row_bytes[indices], max_rows, max_bytes)]
+        requests += [indices[part] for part in split_by_size(row_bytes[indices], max_rows, max_bytes)]
     return requests
+
+
+def limit_request(server: ServedModel, max_rows: int, concurrency: int) -> tuple[int, int]:
+    """Return the most rows and bytes of one request. For the arguments, see `split_rows`."""
+    predicted_rate = server.predicted_rows_per_second
+    rows_in_time = max_rows if predicted_rate is None else int(predicted_rate * _TARGET_SECONDS / concurrency)
+    max_bytes = _MAX_REQUEST_BYTES
+    if server.max_body_bytes is not None:
+        max_bytes = min(max_bytes, server.max_body_bytes - _JSON_HEADER_BYTES)
+    return min(max_rows, server.max_rows, rows_in_time), max_bytes
 
 
 def _measure_rows(arrays: Arrays, rows: int) -> NDArray[np.int64]:
@@ -117,7 +123,7 @@ def _measure_text(text: object) -> int:
     return _LENGTH_PREFIX_BYTES + len(content)
 
 
-def _split_by_size(row_bytes: NDArray[np.int64], max_rows: int, max_bytes: int) -> Iterator[slice]:
+def split_by_size(row_bytes: NDArray[np.int64], max_rows: int, max_bytes: int) -> Iterator[slice]:
     """Yield runs of rows that are within both limits, or else have one row."""
     start = 0
     while start < len(row_bytes):
@@ -268,13 +274,18 @@ def encode_request(
     if request_id is not None:
         document["id"] = request_id
     header = json.dumps(document, separators=(",", ":")).encode()
-    key = "".join(f"{name}: {value}\r\n" for name, value in auth_headers().items())
     head = (
-        f"POST {server.infer_path} HTTP/1.1\r\nHost: {urlsplit(server.base).netloc}\r\n{key}"
+        f"{format_request_start(server, server.infer_path)}"
         f"Content-Type: application/octet-stream\r\n{HEADER_LENGTH}: {len(header)}\r\n"
         f"Content-Length: {len(header) + sum(map(len, buffers))}\r\n\r\n"
     )
     return b"".join([head.encode(), header, *buffers])
+
+
+def format_request_start(server: ServedModel, path: str) -> str:
+    """Return the first line of a POST request, and the headers that do not describe its body."""
+    key = "".join(f"{name}: {value}\r\n" for name, value in auth_headers().items())
+    return f"POST {path} HTTP/1.1\r\nHost: {urlsplit(server.base).netloc}\r\n{key}"
 
 
 @dataclass(frozen=True)
@@ -356,7 +367,7 @@ def predict(
         ServerUnreachableError: The connection was lost.
     """
     inputs, rows = validate_inputs(server, arrays)
-    parts = split_rows(server, inputs, rows, rows_per_request, _CONNECTIONS)
+    parts = split_rows(server, inputs, rows, rows_per_request, CONNECTIONS)
     results: dict[int, InferenceResult] = {}
     RequestSender(server, inputs, parameters, outputs, on_progress, row_ids).send(parts, results.__setitem__)
     return _concatenate([results[i] for i in range(len(parts))], parts, allows_ragged=bool(server.transforms))
@@ -407,12 +418,12 @@ class RequestSender:
                     except _BadPartError as failure:
                         if on_bad_part is None:
                             raise self._name_item(failure.error, part) from None
-                        on_bad_part(index, _ITEM_PREFIX.sub("", str(failure.error)))
+                        on_bad_part(index, ITEM_PREFIX.sub("", str(failure.error)))
                     self._done += part.stop - part.start if isinstance(part, slice) else len(part)
                     self._report_progress()
 
         async def send_all(finished: asyncio.Event) -> None:
-            await run_concurrently(send_requests() for _ in parts[:_CONNECTIONS])
+            await run_concurrently(send_requests() for _ in parts[:CONNECTIONS])
             finished.set()
 
         finished = asyncio.Event()
@@ -428,8 +439,11 @@ class RequestSender:
             if self._row_ids is not None:
                 parameters = {**parameters, "row_ids": json.dumps(self._row_ids[part].tolist())}
             request = encode_request(self._server, self._inputs, part, parameters, self._outputs, request_id)
-            result = await _send_with_retries(connection, request, self._server.file_outputs)
-            return _mark_json_outputs(result, self._server.json_outputs)
+            response = await send_with_retries(connection, request, self._server)
+            if response.status != HTTPStatus.OK:
+                raise ServerRefusedError(format_http_error(response.status, response.body), response.status)
+            result = decode_response(response.body, response.header_length, self._server.file_outputs)
+            return mark_json_outputs(result, self._server.json_outputs)
         except DataError as error:
             raise _BadPartError(error) from error
         except ServerRefusedError as error:
@@ -468,12 +482,12 @@ class RequestSender:
             return error
         rows = range(self._total)[part] if isinstance(part, slice) else part.tolist()
         if not self._are_single_items:
-            message = _ITEM_NUMBER.sub(lambda number: str(rows[int(number[0])]), str(error))
+            message = ITEM_NUMBER.sub(lambda number: str(rows[int(number[0])]), str(error))
             return error if message == str(error) else ServerRefusedError(message, error.status)
         row = rows[0]
         value = next(iter(self._inputs.values()))[row]
         name = name_file(value, row) if isinstance(value, FileValue) else f"item {row}"
-        return ServerRefusedError(f"{name}: {_ITEM_PREFIX.sub('', str(error))}", error.status)
+        return ServerRefusedError(f"{name}: {ITEM_PREFIX.sub('', str(error))}", error.status)
 
     async def _poll_progress(self, finished: asyncio.Event) -> None:
         """Report the progress of slow items. An exception of the callback then cancels their requests."""
@@ -491,7 +505,10 @@ class RequestSender:
         self._on_progress(self._done + sum(self._running.values()), self._total)
 
 
-def _mark_json_outputs(result: InferenceResult, names: Collection[str]) -> InferenceResult:
+def mark_json_outputs(result: InferenceResult, names: Collection[str]) -> InferenceResult:
+    """Return a result in which the rows of some outputs are `JsonText`."""
+    if not names:
+        return result
     outputs = dict(result.outputs)
     for name in outputs.keys() & names:
         outputs[name] = to_object_array(map(JsonText, outputs[name].tolist()))
@@ -510,13 +527,14 @@ class _BadPartError(Exception):
         self.error = error
 
 
-async def _send_with_retries(connection: Connection, request: bytes, file_outputs: Collection[str]) -> InferenceResult:
+async def send_with_retries(connection: Connection, request: bytes, server: ServedModel) -> RawResponse:
+    """Return the first response that is no backpressure, or raise `ServerRefusedError` if there is none."""
     for _ in range(_MAX_ATTEMPTS):
         response = await connection.request(request)
-        if response.status == 200:
-            return decode_response(response.body, response.header_length, file_outputs)
-        if response.status not in RETRY_STATUSES:
-            break
+        # Without Retry-After, the status is a saved function's own, or that function may have run.
+        may_have_run = server.record_results is not None and response.retry_after is None
+        if response.status not in RETRY_STATUSES or may_have_run:
+            return response
         await asyncio.sleep(min(response.retry_after or _BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS))
     raise ServerRefusedError(format_http_error(response.status, response.body), response.status)
 

@@ -18,7 +18,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import can_return_members
+from ensemble_runtime.config.transforms.spec import can_return_members, name_record_results
 from ensemble_runtime.errors import DataError
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.manifest_file import read_manifest
@@ -88,6 +88,21 @@ class ServedModel:
     """The limit on the size of a request, if reported."""
     explained_columns: tuple[str, ...] = ()
     """The columns of an explanation; none unless the ensemble has a background."""
+    record_results: str | None = None
+    """Set if saved functions get each JSON record as it is sent; see `name_record_results`."""
+
+    @property
+    def takes_records(self) -> bool:
+        """Whether the rows of a table are sent as JSON records, and not as tensors. Files need tensors."""
+        return self.record_results is not None and not self.takes_files and not self.file_outputs
+
+    @property
+    def record_keys(self) -> list[str]:
+        """The keys of the records in the sample of saved functions."""
+        keys: list[str] = []
+        for tensor in self.inputs:
+            keys += tensor.columns or (tensor.name,)
+        return keys
 
     @property
     def takes_files(self) -> bool:
@@ -192,6 +207,7 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
             can_return_members=parameters.get("return_members") != "false",
             max_body_bytes=_parse_limit(parameters.get("max_body_bytes")),
             explained_columns=_parse_names(parameters.get("explanation.columns")),
+            record_results=parameters.get("record_results"),
         )
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error
@@ -229,6 +245,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
         transforms=tuple(transform.type for transform in transforms),
         can_return_members=can_return_members(spec),
         explained_columns=tuple(list_explained_columns(signature.inputs)) if spec.explanation else (),
+        record_results=name_record_results(spec),
     )
 
 

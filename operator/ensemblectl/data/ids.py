@@ -14,6 +14,7 @@ import pyarrow
 from pyarrow import types
 
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.arrow_arrays import wrap_numbers
 from ensemble_runtime.tables.batches import Selection, TableReader
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.parsing import Warn, ignore_warning
@@ -80,7 +81,8 @@ def to_arrow_array(values: Any) -> Any:
         return pyarrow.array(values, pyarrow.string())
     if not isinstance(values, np.ndarray):
         return values
-    column = pyarrow.array(values.reshape(-1))
+    has_plain_numbers = type(values) is np.ndarray and values.dtype.kind in "biuf" and values.dtype.isnative
+    column = (wrap_numbers if has_plain_numbers else pyarrow.array)(values.reshape(-1))
     for axis in range(values.ndim - 1, 0, -1):
         offsets = np.arange(np.prod(values.shape[:axis]) + 1, dtype=np.int32) * values.shape[axis]
         column = pyarrow.ListArray.from_arrays(offsets, column)

@@ -16,7 +16,7 @@ from ensemble_runtime.tables.columns import find_columns, list_json_columns
 from ensemble_runtime.tables.parsing import Warn, ignore_warning
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.files import FileValue, to_object_array
-from ensemblectl.client.server import TensorMetadata
+from ensemblectl.client.server import ServedModel, TensorMetadata
 from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.arrays import DataFrameReader, MappingReader
 from ensemblectl.data.readers.arrow_tables import ArrowReader
@@ -54,6 +54,66 @@ def _prefer_array(values: Any) -> Any:
     except ValueError:
         return values
     return array if array.dtype.kind in "biuf" else values
+
+
+def list_records(rows: Any, server: ServedModel) -> Sequence[Mapping[Any, Any]] | None:
+    """Return the rows as records for a model that `takes_records`, or None if they are its input tensors.
+
+    Raises:
+        DataError: The columns differ in length.
+    """
+    keys = server.record_keys
+    if isinstance(rows, Mapping) and _holds_tensors(rows, server):
+        return None
+    if isinstance(rows, list | tuple):
+        if rows and all(isinstance(row, Mapping) for row in rows):
+            return rows
+        are_texts = len(keys) == 1 and set(map(type, rows)) == {str}
+        return [{keys[0]: text} for text in rows] if are_texts else None
+    columns = _list_columns(rows, keys)
+    if columns is None:
+        return None
+    if len(set(map(len, columns.values()))) > 1:
+        raise DataError(f"{_SOURCE}: the columns differ in length; give each a value for every row")
+    return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+
+
+def _holds_tensors(rows: Mapping[Any, Any], server: ServedModel) -> bool:
+    """Records carry the rows of a matrix far more slowly than a tensor does, and have no key for a block of columns."""
+    if rows.keys() != {tensor.name for tensor in server.inputs}:
+        return False
+    has_only_matrices = all(getattr(values, "ndim", 1) > 1 for values in rows.values())
+    return has_only_matrices or rows.keys() != set(server.record_keys)
+
+
+def _list_columns(rows: Any, keys: Sequence[str]) -> dict[Any, list[Any]] | None:
+    if isinstance(rows, Mapping):
+        return {name: _list_cells(name, values) for name, values in rows.items()}
+    if not hasattr(rows, "columns"):
+        return None
+    if not hasattr(rows, "iloc"):
+        arrow, _ = import_pyarrow("a DataFrame")
+        return dict(arrow.table(rows).to_pydict())
+    if not rows.columns.is_unique:
+        raise DataError(f"{_SOURCE}: two columns have the same name; rename one")
+    absent = set(keys).difference(rows.columns)
+    indexed = [name for name in rows.index.names if name in absent]
+    frame = rows.reset_index(indexed) if indexed else rows
+    return {name: _list_cells(name, values) for name, values in frame.items()}
+
+
+def _list_cells(name: Any, values: Any) -> list[Any]:
+    if isinstance(values, str | bytes) or not hasattr(values, "__len__"):
+        raise DataError(f"{_SOURCE}: got one {type(values).__name__} for '{name}', expected a value for every row")
+    if hasattr(values, "isna") and values.dtype.kind != "f":  # pandas marks even a missing text with NaN
+        cells = zip(values.tolist(), values.isna().tolist(), strict=True)
+        return [None if is_missing else value for value, is_missing in cells]
+    if isinstance(values, np.ndarray) and values.dtype.kind in "Mm":  # `tolist` would turn nanoseconds into integers
+        return list(values)
+    for method in ("tolist", "to_pylist"):
+        if hasattr(values, method):
+            return list(getattr(values, method)())
+    return list(values)
 
 
 def convert_rows(rows: Any, inputs: Sequence[TensorMetadata], warn: Warn) -> dict[str, NDArray[Any]]:

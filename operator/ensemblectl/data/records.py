@@ -96,4 +96,4 @@ def _add_partitions(batch: RecordBatch, partitions: Mapping[str, str | None]) ->
         frame = batch.build_frame()
         return frame.assign(**{name: value for name, value in partitions.items() if name not in frame})
 
-    return replace(batch, list_records=list_records, build_frame=batch.build_frame and build_frame)
+    return replace(batch, list_records=list_records, build_frame=batch.build_frame and build_frame, read_columns=None)

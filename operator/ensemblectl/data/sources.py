@@ -163,7 +163,7 @@ def read_identified_columns(
 
     def collect_ids(batch: Batch) -> None:
         for values in batch.ids:
-            ids.extend(_spell_ids(values))
+            ids.extend(spell_ids(values))
 
     for source in sources:
         with source.open(text_format, warn, is_streamed=False) as reader:
@@ -176,7 +176,7 @@ def read_identified_columns(
     return _join_tables(tables, sources), ids
 
 
-def _spell_ids(values: Any) -> list[str]:
+def spell_ids(values: Any) -> list[str]:
     """Return one of a `Batch`'s ID columns as strings, which are empty for missing IDs."""
     if not isinstance(values, list):
         values = values.to_pylist() if hasattr(values, "to_pylist") else values.tolist()

@@ -33,15 +33,21 @@ from ensemblectl.client.inference import (
     sends_files,
     validate_inputs,
 )
+from ensemblectl.client.records import RecordClient
 from ensemblectl.client.results import is_detection, stack_items, to_box_table
 from ensemblectl.client.server import ServedModel, resolve_server
 from ensemblectl.client.unknown_categories import describe_unknown_categories
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.files import STDIN, TABLE_SUFFIXES, find_sources, save_outputs
+from ensemblectl.data.function_records import can_send_records, read_all_records
+from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import FILE_IDS_MESSAGE, DataOptions, read_identified_inputs, read_inputs
 from ensemblectl.data.items import list_items, list_table_items, to_file_inputs
+from ensemblectl.data.sources import Source
 from ensemblectl.messages import format_names, progress, warn
 from ensemblectl.predict.destination import ResultDestination
+
+_JSON_SUFFIXES = (".json", ".jsonl", ".ndjson")
 
 
 @dataclass(frozen=True)
@@ -58,6 +64,13 @@ class PredictOptions:
     id_column: str | None = None
     """The column that identifies the rows, in the outputs and in the server's prediction log."""
     explain: ExplanationTarget | None = None
+    prints_json: bool = False
+    """Whether the outputs are printed as JSON or YAML, unless they are saved."""
+
+    @property
+    def writes_json(self) -> bool:
+        """Whether the destination holds any JSON value, and needs no dtypes."""
+        return self.prints_json if self.save is None else self.save.suffix.lower() in _JSON_SUFFIXES
 
 
 @dataclass(frozen=True)
@@ -117,17 +130,34 @@ def predict_file(address: str, port: int, data: Path, options: PredictOptions) -
             raise DataError(FILE_IDS_MESSAGE)
         return _predict_items(server, to_file_inputs(items, server), items, options, is_table=False)
 
+    sources = find_sources(data)
+    if options.explain is None and not isinstance(sources, ImageFolder) and can_send_records(sources, server):
+        return _predict_records(server, sources, options)
+
     row_ids = None
     names: Sequence[str] = ()
     if options.id_column is None:
-        arrays, names = read_inputs(find_sources(data), server, options.reading)
+        arrays, names = read_inputs(sources, server, options.reading)
     else:
-        arrays, row_ids = read_identified_inputs(find_sources(data), server, options.reading, options.id_column)
+        arrays, row_ids = read_identified_inputs(sources, server, options.reading, options.id_column)
     if _has_item_results(server, arrays):
         inputs, rows = validate_inputs(server, arrays)
         items = [Item(name, name, ()) for name in names] or list_table_items(inputs, server, range(rows))
         return _predict_items(server, inputs, items, options, row_ids, is_table=True)
     return _predict_rows(server, arrays, names, options, row_ids)
+
+
+def _predict_records(server: ServedModel, sources: Sequence[Source], options: PredictOptions) -> Predictions:
+    server.select_outputs(options.include)  # saved functions return all their outputs, so this is only a check
+    records, ids = read_all_records(sources, server, options.reading, options.id_column)
+    client = RecordClient(server, options.parameters, writes_json=options.writes_json)
+    with show_row_progress() as on_progress:
+        result = client.predict(records, options.rows_per_request, ids, on_progress=on_progress)
+    _warn_about_unknown_categories(result)
+    predictions = replace(_collect(server, result, ids, {}), id_column=options.id_column)
+    if options.save is not None:
+        predictions.save(options.save)
+    return predictions
 
 
 def _predict_rows(

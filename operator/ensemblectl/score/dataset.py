@@ -8,12 +8,16 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import chain
 
-from ensemble_runtime.errors import DataError
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.tables.batches import Batch, Selection
 from ensemble_runtime.tables.parsing import Warn, ignore_warning
 from ensemble_runtime.tables.table_schema import TableSchema
@@ -36,6 +40,10 @@ _UNITS = 64
 """A dataset is split into about this many units, unless they would exceed the following sizes."""
 _UNIT_IMAGES, _UNIT_ROWS, _UNIT_BYTES = 2048, 2**17, 2**26
 _MIN_UNIT_FILES = 16
+
+
+class RowCountError(EnsembleError):
+    """The rows that were read differ from those that were scored or listed as errors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +107,28 @@ def read_unit(
         DataError: The file is malformed, or changed after it was listed.
         StorageError: The file cannot be read.
     """
-    (file,) = unit.files
     for batch, selection in read_batches(unit.source, schema, text_format, warn):
         yield (_clip_batch(batch, unit) if unit.has_paths else batch), selection
+    require_unchanged(unit)
+
+
+def check_row_numbers(rows: NDArray[np.int64], bad_rows: Collection[int], first_row: int, name: str) -> int:
+    """Check that a batch has each row from `first_row` on exactly once, and return the number of the next row."""
+    numbers = np.sort(np.append(rows, list(bad_rows))) if bad_rows else rows
+    end = first_row + len(numbers)
+    if not np.array_equal(numbers, np.arange(first_row, end)):
+        raise RowCountError(f"{name}: the reader lost or repeated a row after row {first_row}; please report this")
+    return end
+
+
+def to_unicode(name: str) -> str:
+    """Escape the bytes of a file name that are not UTF-8."""
+    return os.fsencode(name).decode(errors="backslashreplace")
+
+
+def require_unchanged(unit: WorkUnit) -> None:
+    """Raise `DataError` if the table of a unit has changed since it was listed."""
+    (file,) = unit.files
     with storage_errors(file.name):
         if file.has_changed():
             raise DataError(f"{file.name}: the file changed during the run; score it again with another --out")
@@ -167,7 +194,7 @@ def split_path_tables(dataset: Dataset, text_format: TextFormat) -> Dataset:
     Raises:
         DataError: A table is malformed.
     """
-    counts = [_count_rows(unit.source, text_format) if unit.rows is None else unit.rows for unit in dataset.units]
+    counts = [count_rows(unit.source, text_format) if unit.rows is None else unit.rows for unit in dataset.units]
     # Each unit parses its table again, so their number is limited, and not their size.
     size = max(_MIN_UNIT_FILES, math.ceil(sum(counts) / _UNITS))
     units: list[WorkUnit] = []
@@ -181,7 +208,8 @@ def split_path_tables(dataset: Dataset, text_format: TextFormat) -> Dataset:
     return replace(dataset, units=tuple(units), rows=sum(counts), fingerprint=_hash_units(units))
 
 
-def _count_rows(source: Source, text_format: TextFormat) -> int:
+def count_rows(source: Source, text_format: TextFormat) -> int:
+    """Read a table, and return the number of its good and bad rows."""
     with source.open(text_format, ignore_warning) as reader:
         if reader.is_empty:
             return 0

@@ -10,6 +10,7 @@ process that resumes verifies the digests of its own parts, and removes those th
     _state/run-DIGEST.json                          the manifest, models, options and inputs that all parts share
     _state/000007-ROWS-ERRORS-DIGEST.jsonl          a commit record
     _state/000007-DIGEST.files.json                 the digests of the result files that the part names, if any
+    _state/000008.FIRST.ROWS.ERRORS.DIGEST.segment  finished rows of a unit without a part: bad rows, then a part
     photo.png, OUTPUT/photo.npy                     result files, such as masks
 """
 
@@ -19,23 +20,26 @@ import hashlib
 import json
 import posixpath
 import re
+import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from io import BytesIO
 from typing import IO, Any, NamedTuple, Self
 
-from ensemble_runtime.errors import DataError, EnsembleError
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 from ensemblectl.messages import format_names, note
 from ensemblectl.score.dataset import Dataset, WorkUnit
+from ensemblectl.score.dataset import RowCountError as RowCountError
 from ensemblectl.score.dataset import RowError as RowError
 
 PROGRESS_PREFIX = "progress: "
 """Starts the log lines in which a shard reports its totals as JSON."""
 _RECORD = re.compile(r"(\d+)-(\d+)-(\d+)-(\w+)\.jsonl")
+_SEGMENT = re.compile(r"(\d+)\.(\d+)\.(\d+)\.(\d+)\.(\w+)\.segment")
 _TEMPORARY_FILE = re.compile(r"\.(?:part-)?(\d+)[-.].*\.tmp")
 """The partial copy of a part or a record, which remains if its process is killed."""
 _NO_PART = "empty"
@@ -43,10 +47,6 @@ _NO_PART = "empty"
 
 class OutputMismatchError(DataError):
     """The output folder holds files of another run."""
-
-
-class RowCountError(EnsembleError):
-    """The rows that were read differ from those that were scored or listed as errors."""
 
 
 class Shard(NamedTuple):
@@ -83,6 +83,26 @@ class _Record(NamedTuple):
     @property
     def path(self) -> str:
         return f"_state/{self.unit:06d}-{self.rows}-{self.errors}-{self.digest}.jsonl"
+
+
+class Segment(NamedTuple):
+    """Consecutive finished rows of a unit that is not committed. `first` counts from the unit's first row."""
+
+    unit: int
+    first: int
+    rows: int
+    errors: int
+    digest: str
+
+    @property
+    def end(self) -> int:
+        """The `first` of the next segment."""
+        return self.first + self.rows + self.errors
+
+    @property
+    def path(self) -> str:
+        """Its path in the output folder."""
+        return f"_state/{self.unit:06d}.{self.first}.{self.rows}.{self.errors}.{self.digest}.segment"
 
 
 class Part:
@@ -191,12 +211,55 @@ class PartStore:
         with storage_errors(self.out):
             if result_files:
                 self._write(_name_file_list(unit.index, record.digest), BytesIO(json.dumps(result_files).encode()))
-            self._write(record.path, BytesIO("".join(json.dumps(asdict(x)) + "\n" for x in errors).encode()))
+            self._write(record.path, BytesIO(_dump_errors(errors)))
             if rows:
                 self._write(self._name_part(unit.index), file)
         with self._lock:
             self._records[unit.index] = record
             self._log_progress()
+
+    def write_segment(
+        self, unit: WorkUnit, first: int, part: IO[bytes], rows: int, errors: Sequence[RowError]
+    ) -> Segment:
+        """Publish some rows of a unit, given a file in the format of a part with the good ones."""
+        with storage_errors(self.out), tempfile.TemporaryFile() as file:
+            file.write(_dump_errors(errors))
+            part.seek(0)
+            shutil.copyfileobj(part, file)
+            segment = Segment(unit.index, first, rows, len(errors), _hash(file))
+            self._write(segment.path, file)
+        return segment
+
+    @contextmanager
+    def open_segment(self, segment: Segment) -> Iterator[tuple[list[RowError], IO[bytes]]]:
+        """Yield the bad rows of a segment, and a stream whose remainder is the file with its good rows."""
+        with storage_errors(self.out), self._filesystem.open(self._path(segment.path), "rb") as file:
+            yield [RowError(**json.loads(file.readline())) for _ in range(segment.errors)], file
+
+    def load_segments(self) -> dict[int, list[Segment]]:
+        """Return by pending unit the intact segments that follow each other from its first row."""
+        chains: dict[int, list[Segment]] = {unit.index: [] for unit in self.pending}
+        with storage_errors(self.out):
+            for segment in self._list_segments():
+                chain = chains.get(segment.unit)
+                if chain is None or segment.first != (chain[-1].end if chain else 0):
+                    continue
+                with self._filesystem.open(self._path(segment.path), "rb") as file:
+                    if _hash(file) == segment.digest:
+                        chain.append(segment)
+        return {unit: chain for unit, chain in chains.items() if chain}
+
+    def remove_segments(self, segments: Sequence[Segment]) -> None:
+        """Remove segments that a part has replaced."""
+        with storage_errors(self.out):
+            for segment in segments:
+                self._remove(segment.path)
+
+    def _list_segments(self) -> list[Segment]:
+        segments = []
+        for match in filter(None, map(_SEGMENT.fullmatch, self._list("_state"))):
+            segments.append(Segment(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5]))
+        return sorted(segments)
 
     def write_result_file(self, path: str, content: bytes) -> str:
         """Publish a result file under a relative path, and return its digest for `Part.commit`."""
@@ -219,6 +282,7 @@ class PartStore:
                 elif "_errors.jsonl" in self._list():
                     self._remove("_errors.jsonl")
             if is_complete:
+                self.remove_segments(self._list_segments())
                 self._write("_SUCCESS", BytesIO(json.dumps(self.count_rows()).encode() + b"\n"))
                 self._log_progress(allRows=self.committed.rows, allErrors=self.committed.errors)
         return self.committed
@@ -243,7 +307,8 @@ class PartStore:
     def abandon(self) -> None:
         """Remove the run's state if it has no results, so that a corrected command can use the same folder."""
         with storage_errors(self.out):
-            if all(name.startswith((".", "_")) for name in self._list()):
+            has_segments = any(segment.rows for segment in self._list_segments())
+            if not has_segments and all(name.startswith((".", "_")) for name in self._list()):
                 for name in ("_errors.jsonl", "_SUCCESS", *(f"_state/{name}" for name in sorted(self._list("_state")))):
                     self._remove(name)
 
@@ -369,6 +434,10 @@ class PartStore:
     def _remove(self, name: str) -> None:
         with suppress(FileNotFoundError):
             self._filesystem.rm_file(self._path(name))
+
+
+def _dump_errors(errors: Sequence[RowError]) -> bytes:
+    return "".join(json.dumps(asdict(error)) + "\n" for error in errors).encode()
 
 
 def _name_file_list(unit: int, digest: str) -> str:

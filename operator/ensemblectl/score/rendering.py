@@ -20,8 +20,9 @@ def render_scoring_summary(summary: Mapping[str, Any]) -> Text:
     lines.append(f"scored rows: {summary['rows']:,}, in {summary['out']}")
     if "seconds" in summary:
         rate = format_number(summary["rowsPerSecond"])
-        planned = format_number(summary["plannedRowsPerSecond"])
-        lines.append(f"this run took {format_duration(summary['seconds'])} at {rate} rows/s (planned: {planned})")
+        planned_rate = summary["plannedRowsPerSecond"]
+        plan = "" if planned_rate is None else f" (planned: {format_number(planned_rate)})"
+        lines.append(f"this run took {format_duration(summary['seconds'])} at {rate} rows/s{plan}")
     if summary["badRows"]:
         lines.append(f"bad rows left out: {summary['badRows']:,}; the reasons are in {summary['errorFile']}")
     return Text("\n".join(lines))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from contextlib import closing
-from dataclasses import asdict
+from contextlib import closing, nullcontext
+from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ import pyarrow
 import pyarrow.parquet
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DataError, EnsembleError
@@ -23,11 +24,14 @@ from ensemble_runtime.migrations.scores import has_id_types
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.choices import ScoreFormat
 from ensemblectl.client.explanations import require_explanations
-from ensemblectl.client.server import describe_model
+from ensemblectl.client.records import RecordClient
+from ensemblectl.client.server import ServedModel, describe_model
 from ensemblectl.client.unknown_categories import describe_unknown_categories
-from ensemblectl.data.ids import resolve_id_schema
+from ensemblectl.data.function_records import can_send_records
+from ensemblectl.data.ids import IdSchema, resolve_id_schema
 from ensemblectl.data.inputs import FILE_IDS_MESSAGE
 from ensemblectl.data.items import has_path_column, list_items
+from ensemblectl.host.pool import HOSTS
 from ensemblectl.local.measured_plans import stable_hash
 from ensemblectl.local.offline_plans import plan_known_job
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
@@ -35,8 +39,14 @@ from ensemblectl.local.serving import raise_on_sigterm
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import note, progress, warn
 from ensemblectl.score.dataset import Dataset, list_dataset, split_items, split_path_tables
+from ensemblectl.score.functions import DirectRunner, FunctionTraits, ServerRunner, read_traits
+from ensemblectl.score.options import ScoreOptions
 from ensemblectl.score.parts import PartStore, Shard
-from ensemblectl.score.pipeline import Pipeline, ScoreOptions
+from ensemblectl.score.pipeline import Pipeline
+from ensemblectl.score.records import RecordStream
+from ensemblectl.score.stopping import defer_stop_signals
+from ensemblectl.score.streaming import UnitStream
+from ensemblectl.score.writer import reject_name_clashes
 
 _VALUE_BYTES, _MIN_ROW_BYTES = 4, 64
 """The assumed sizes in a text file."""
@@ -64,25 +74,97 @@ def score_dataset(
     if store.pending and resumed.units:
         note(f"resuming: {resumed.units} of {len(dataset.units)} parts are complete")
 
-    statistics: dict[str, Any] = {"resumedRows": resumed.rows}
-    first_error = ""
+    run = _Run(manifest, profiles, dataset, store, options, ids)
     try:
-        if store.pending:
-            weight = sum(unit.weight for unit in store.pending)
-            make_plan = partial(plan_known_job, rows=_estimate_rows(manifest.ensemble.spec, dataset, weight, options))
-            with (
-                raise_on_sigterm(),
-                closing(OfflineServer(manifest, profiles, _warm_up_arrow, make_plan=make_plan)) as server,
-            ):
-                pipeline = Pipeline(server, dataset, store, options, ids)
-                statistics |= _run(pipeline, weight)
-                statistics["plannedRowsPerSecond"] = server.plan.throughput
-                first_error = pipeline.first_error
-        return _finish_run(store, options, first_error, is_shard=shard is not None) | statistics
+        with raise_on_sigterm(), HOSTS.keep_alive():
+            run.score_pending_units()
+        summary = _finish_run(store, options, run.first_error, is_shard=shard is not None)
+        return summary | {"resumedRows": resumed.rows + run.stored_rows} | run.describe_speed()
     except EnsembleError:
         if shard is None:
             store.abandon()
         raise
+
+
+@dataclass
+class _Run:
+    """Chooses how the rows reach the ensemble, and collects the statistics of its streams."""
+
+    manifest: Manifest
+    profiles: Sequence[Path]
+    dataset: Dataset
+    store: PartStore
+    options: ScoreOptions
+    ids: IdSchema
+    first_error: str = ""
+    stored_rows: int = 0
+    """The rows that an earlier run has left in segments."""
+    _rows: int = 0
+    _seconds: float = 0.0
+    _planned_rate: float | None = None
+
+    def score_pending_units(self) -> None:
+        if not self.store.pending:
+            return
+        ensemble = self.manifest.ensemble
+        model = describe_model(ensemble.metadata.name, ensemble.spec)
+        traits = None if model.record_results is None else read_traits(ensemble.spec)
+        has_tables = not self.dataset.is_images and not self.dataset.units[0].has_paths
+        if not (has_tables and self.options.explain is None and can_send_records(self.dataset.sources, model)):
+            with closing(self._start_server()) as server:
+                arguments = (server, self.dataset, self.store, self.options, self.ids)
+                self._run_stream(Pipeline(*arguments, traits))
+            return
+
+        reject_name_clashes(self.options.ids, model.outputs)
+        self.stored_rows = sum(segment.rows for chain in self.store.load_segments().values() for segment in chain)
+        if self.stored_rows:
+            note(f"resuming: {self.stored_rows:,} rows of incomplete parts are finished")
+        assert traits is not None
+        if traits.can_run_directly:
+            self._score_directly(model, traits)
+        if self.store.pending:
+            self._score_on_server(traits)
+
+    def _score_directly(self, model: ServedModel, traits: FunctionTraits) -> None:
+        writes_json = self.options.format is ScoreFormat.JSONL
+        with closing(DirectRunner(self.manifest.ensemble.spec, model, traits, writes_json=writes_json)) as runner:
+            if runner.start():
+                stream = RecordStream(runner, model, traits, self.dataset, self.store, self.options, self.ids)
+                stream.may_hand_over = True
+                self._run_stream(stream)
+
+    def _score_on_server(self, traits: FunctionTraits) -> None:
+        writes_json = self.options.format is ScoreFormat.JSONL
+        with closing(self._start_server()) as server:
+            model = server.model
+            runner = ServerRunner(model, RecordClient(model, self.options.parameters, writes_json=writes_json), traits)
+            self._run_stream(RecordStream(runner, model, traits, self.dataset, self.store, self.options, self.ids))
+
+    def _start_server(self) -> OfflineServer:
+        rows = _estimate_rows(self.manifest.ensemble.spec, self.dataset, self._weigh_pending_units(), self.options)
+        server = OfflineServer(
+            self.manifest, self.profiles, _warm_up_arrow, make_plan=partial(plan_known_job, rows=rows)
+        )
+        self._planned_rate = server.plan.throughput
+        return server
+
+    def _weigh_pending_units(self) -> int:
+        return sum(unit.weight for unit in self.store.pending)
+
+    def _run_stream(self, stream: UnitStream) -> None:
+        started = time.monotonic()
+        with defer_stop_signals(stream.stop) if stream.keeps_rows else nullcontext():
+            _run_with_progress(stream, self._weigh_pending_units())
+        self._seconds += time.monotonic() - started
+        self._rows += stream.rows
+        self.first_error = self.first_error or stream.first_error
+
+    def describe_speed(self) -> dict[str, float | None]:
+        if not self._seconds:
+            return {}
+        rate = self._rows / self._seconds
+        return {"seconds": self._seconds, "rowsPerSecond": rate, "plannedRowsPerSecond": self._planned_rate}
 
 
 def _estimate_rows(spec: EnsembleSpec, dataset: Dataset, weight: int, options: ScoreOptions) -> int:
@@ -165,8 +247,8 @@ def _warm_up_arrow() -> None:
     pyarrow.array([0]).to_numpy()
 
 
-def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
-    """Run the pipeline with a progress bar, and return its statistics."""
+def _run_with_progress(pipeline: UnitStream, total: int) -> None:
+    """Run a stream with a progress bar, and warn about its results."""
     started = time.monotonic()
     with progress() as bar:
         task = bar.add_task("scoring", total=total, detail="")
@@ -183,5 +265,3 @@ def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
     unknown_categories = describe_unknown_categories(pipeline.unknown_categories)
     if unknown_categories:
         warn(unknown_categories)
-    seconds = time.monotonic() - started
-    return {"seconds": seconds, "rowsPerSecond": pipeline.rows / seconds}

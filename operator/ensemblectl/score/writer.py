@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Self
 
@@ -19,7 +19,12 @@ from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.choices import ScoreFormat
 from ensemblectl.data.files import save_outputs
 from ensemblectl.data.ids import to_arrow_array
+from ensemblectl.json_text import to_json
 
+Outputs = Mapping[str, NDArray[Any]] | Sequence[Mapping[str, Any]]
+"""Arrays by name. For JSON Lines, it may be the values of each row by name instead."""
+
+_VARYING_SHAPES = "--format: CSV cannot hold outputs whose shape varies; use parquet or jsonl"
 _ROW_GROUP_BYTES, _ROW_GROUP_BATCHES = 2**23, 1024
 _DESTINATION = "the temporary folder (TMPDIR)"
 _ESCAPED_CELLS = (
@@ -41,26 +46,52 @@ class PartWriter:
         self._header = b""
         self._row_sizes: list[int] = []
 
-    def write(self, keys: Mapping[str, Any], outputs: Mapping[str, NDArray[Any]]) -> None:
+    def write(self, keys: Mapping[str, Any], outputs: Outputs) -> None:
         """Append rows. `keys` are NumPy or Arrow arrays.
 
         Raises:
             DataError: A key has the name of an output, or the columns differ from those of earlier rows.
             StorageError: The disk is full.
         """
-        if clashes := keys.keys() & outputs.keys():
-            raise DataError(f"--id: column '{min(clashes)}' has the name of an output; choose another id column")
+        if not isinstance(outputs, Mapping):
+            self._write_lines(keys, outputs)
+            return
+        reject_name_clashes(keys, outputs)
         self.rows += len(next(iter(outputs.values())))
         with storage_errors(_DESTINATION):
             if self._format is not ScoreFormat.PARQUET:
                 self._write_text({**{name: _to_numpy(key) for name, key in keys.items()}, **outputs})
                 return
-            self._batches.append(
-                pyarrow.RecordBatch.from_pydict({name: to_arrow_array(x) for name, x in {**keys, **outputs}.items()})
-            )
-            self._bytes += self._batches[-1].nbytes
-            if self._bytes >= _ROW_GROUP_BYTES or len(self._batches) >= _ROW_GROUP_BATCHES:
-                self._write_row_group()
+            columns = {name: to_arrow_array(values) for name, values in {**keys, **outputs}.items()}
+            self._add_batch(pyarrow.RecordBatch.from_pydict(columns))
+
+    def append_part(self, file: IO[bytes], rows: int) -> None:
+        """Append a file with so many rows that another writer of this format has written; see `write`."""
+        self.rows += rows
+        with storage_errors(_DESTINATION):
+            if self._format is ScoreFormat.PARQUET:
+                for batch in pyarrow.parquet.ParquetFile(file).iter_batches(use_threads=False):
+                    self._add_batch(batch)
+            else:
+                self._copy_text(file)
+
+    def discard(self) -> None:
+        """Drop the rows that have not been written yet."""
+        self._batches = []
+
+    def _write_lines(self, keys: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
+        self.rows += len(rows)
+        key_rows = zip(*(_to_numpy(key).tolist() for key in keys.values()), strict=True)
+        with storage_errors(_DESTINATION):
+            for values, row in zip(key_rows, rows, strict=True):
+                reject_name_clashes(keys, row)
+                self._file.write(to_json({**dict(zip(keys, values, strict=True)), **row}).encode() + b"\n")
+
+    def _add_batch(self, batch: Any) -> None:
+        self._batches.append(batch)
+        self._bytes += batch.nbytes
+        if self._bytes >= _ROW_GROUP_BYTES or len(self._batches) >= _ROW_GROUP_BATCHES:
+            self._write_row_group()
 
     def _write_row_group(self) -> None:
         table = pyarrow.Table.from_batches(self._batches)
@@ -75,17 +106,22 @@ class PartWriter:
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, f"part.{self._format}")
             save_outputs(path, columns, warn=lambda _: self._warn(_ESCAPED_CELLS))
+            # An empty row and a row of one value have the same header.
+            row_sizes = [values[:1].size for values in columns.values()]
+            if self._header and row_sizes != self._row_sizes:
+                raise DataError(_VARYING_SHAPES)
+            self._row_sizes = row_sizes
             with path.open("rb") as text:
-                header = text.readline() if self._format is ScoreFormat.CSV else b""
-                # An empty row and a row of one value have the same header.
-                row_sizes = [values[:1].size for values in columns.values()] if header else []
-                if not self._header:
-                    self._file.write(header)
-                elif (header, row_sizes) != (self._header, self._row_sizes):
-                    raise DataError("--format: CSV cannot hold outputs whose shape varies; use parquet or jsonl")
-                self._header = header
-                self._row_sizes = row_sizes
-                shutil.copyfileobj(text, self._file)
+                self._copy_text(text)
+
+    def _copy_text(self, text: IO[bytes]) -> None:
+        header = text.readline() if self._format is ScoreFormat.CSV else b""
+        if not self._header:
+            self._file.write(header)
+        elif header != self._header:
+            raise DataError(_VARYING_SHAPES)
+        self._header = header
+        shutil.copyfileobj(text, self._file)
 
     def __enter__(self) -> Self:
         return self
@@ -96,6 +132,13 @@ class PartWriter:
                 self._write_row_group()
             if self._parquet is not None:
                 self._parquet.close()
+
+
+def reject_name_clashes(keys: Collection[str], outputs: Collection[str]) -> None:
+    """Raise `DataError` if a column that identifies the rows has the name of an output."""
+    clashes = [name for name in keys if name in outputs]
+    if clashes:
+        raise DataError(f"--id: column '{min(clashes)}' has the name of an output; choose another id column")
 
 
 def _to_numpy(key: Any) -> NDArray[Any]:

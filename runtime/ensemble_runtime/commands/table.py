@@ -9,6 +9,7 @@ from typing import Any
 
 from ensemble_runtime.commands import profiling
 from ensemble_runtime.commands.base import CACHE, Command, Option
+from ensemble_runtime.commands.frames import FramesRequest
 from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
 from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
 from ensemble_runtime.commands.partition_records import PartitionProgress, PartitionReport
@@ -101,6 +102,10 @@ SPLIT = Command(
 REPLAY = Command(
     "replay", "run the transforms on stored requests", "ensemble_runtime.verification.command:replay_requests",
     ReplayRequest, StepMismatch, (CACHE,),
+)
+FRAMES = Command(
+    "frames", "run a vectorized function on tables", "ensemble_runtime.workers.frames:serve_frames",
+    FramesRequest, NoneType, (CACHE,), forks=True,
 )
 DOCTOR = Command(
     "doctor", "check this machine", "ensemble_runtime.profiling.doctor:check_machine",

@@ -22,6 +22,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.devices.placement import ON_CPU, Placement, find_placed_class, load_pickle
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.functions.layout import LAYOUT_FILE
 from ensemble_runtime.functions.settings import Settings, apply_settings
 from ensemble_runtime.migrations import proxies
 from ensemble_runtime.util.installation import is_image
@@ -37,7 +38,7 @@ MODULES_KEY = "modules"
 PLACEMENT_KEY = "placement"
 """The entry of the loaded objects with the `Placement` in which their code runs, or None if it runs as it is."""
 
-_HEADER, _LAYOUT, _OBJECTS = "header.json", "layout.json", "objects.pkl"
+_HEADER, _OBJECTS = "header.json", "objects.pkl"
 _NO_FILES: Mapping[str, Path] = MappingProxyType({})
 _modules_lock = threading.RLock()
 
@@ -98,7 +99,7 @@ def write_entries(
     """Like `write_archive`, into the folder `prefix` of an open file."""
     entries: dict[str, str | bytes] = {
         _HEADER: header.model_dump_json(),
-        _LAYOUT: layout.model_dump_json(),
+        LAYOUT_FILE: layout.model_dump_json(),
         _OBJECTS: objects,
         **further,
     }
@@ -109,12 +110,12 @@ def write_entries(
 def list_folders(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.Path, bytes, int]]:
     """Yield each folder that `write_entries` has written, with its layout and the size of its pickle."""
     for folder in zipfile.Path(archive).iterdir():
-        yield folder, (folder / _LAYOUT).read_bytes(), archive.getinfo(f"{folder.name}/{_OBJECTS}").file_size
+        yield folder, (folder / LAYOUT_FILE).read_bytes(), archive.getinfo(f"{folder.name}/{_OBJECTS}").file_size
 
 
 def read_layout(root: Path | zipfile.Path, files: Mapping[str, Path] = _NO_FILES) -> bytes:
     """Return the layout of an archive as JSON. `files` are those of its transform, if it belongs to one."""
-    return proxies.migrate_layout((root / _LAYOUT).read_bytes(), files)
+    return proxies.migrate_layout((root / LAYOUT_FILE).read_bytes(), files)
 
 
 def read_archive(
@@ -154,7 +155,7 @@ def _load_objects(root: Path | zipfile.Path, threads: int, placement: Placement,
         return read_archive(folder, threads, replace(placement, widens_halves=widens_halves))[1]
 
     with (root / _OBJECTS).open("rb") as file:
-        if not proxies.has_proxies((root / _LAYOUT).read_bytes()):
+        if not proxies.has_proxies((root / LAYOUT_FILE).read_bytes()):
             return load_pickle(file, placement)
         find_class = functools.partial(find_placed_class, placement=placement)
         return proxies.load_with_models(file, files, proxies.Loaders(find_class, read_objects))

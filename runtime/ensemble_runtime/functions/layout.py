@@ -13,6 +13,8 @@ from ensemble_runtime.tables.frame_columns import Column
 
 Scalar = None | bool | int | float | str
 SPARSE_SUFFIXES = (".indices", ".values")
+LAYOUT_FILE = "layout.json"
+"""The name of the layout in an archive."""
 CLASSES_KEY = "classes"
 """The entry of an archive's pickled objects that holds `Structure.classes`."""
 MODELS_KEY = "models"

@@ -7,18 +7,18 @@ the dtypes of another, so only the records of one group share a DataFrame.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from operator import itemgetter
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.functions.sent_records import JSON_TYPES, SentRecord, spell_cell
+from ensemble_runtime.functions.sent_records import JSON_TYPES, RecordReader, SentRecord, spell_cell
 from ensemble_runtime.tables.blocks import decode_frame
 from ensemble_runtime.tables.column_values import INTEGER_LIMITS, NULL_TEXT, Array
 from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column, group_by_tensor
-from ensemble_runtime.tables.frames import group_rows
+from ensemble_runtime.tables.frames import FLOAT_DTYPES, group_rows
 from ensemble_runtime.tables.json_values import dump_json
 
 
@@ -65,6 +65,49 @@ def encode_records(records: Sequence[SentRecord]) -> dict[str, Array] | None:
     layout = records[0].reader.layout
     typed = _list_typed_columns(records)
     return _encode_columns(typed, records)[1] if len(typed) == len(layout.names) else None
+
+
+def build_column_frame(reader: RecordReader, columns: Mapping[str, Array]) -> Any:
+    """Return the DataFrame that `build_frame` would for the rows of a table, or None unless they form one group."""
+    import pandas
+
+    if reader.layout.leaves or not reader.columns.keys() <= columns.keys():
+        return None
+    converted: dict[str | int, Any] = {}
+    for key, column in reader.columns.items():
+        converted[column.name] = _convert_column(column, columns[key])
+    for key, values in columns.items():
+        if key not in reader.columns:
+            converted[key] = values if _is_uniform(values) else None
+    if any(values is None for values in converted.values()):
+        return None
+    names = [name for name in reader.layout.names if name in converted]
+    return pandas.DataFrame({name: converted[name] for name in (*names, *converted)})
+
+
+def _is_uniform(values: Array) -> bool:
+    """Return whether a column has one type in all rows. pandas would turn integers with a null into floats."""
+    if values.dtype != object:
+        return not np.ma.isMaskedArray(values)
+    return set(map(type, values)) <= {str, type(None)}
+
+
+def _convert_column(column: Column, values: Array) -> Any:
+    """Return a column with the sample's dtype, or None if some rows need another one."""
+    is_plain_array = type(values) is np.ndarray and values.dtype.kind in "biuf"
+    if is_plain_array and values.dtype.name == column.dtype:
+        return values
+    if values.dtype.kind == "f" and column.dtype in FLOAT_DTYPES:
+        return values.astype(column.dtype)
+    cells = [None if cell != cell else cell for cell in values.tolist()]  # only NaN differs from itself
+    if not _can_hold(column, cells):
+        return None
+    placed = [column.model_copy(update={"position": 0})]
+    try:
+        tensors = {column.tensor: _encode_values(column, cells)[:, np.newaxis]}
+        return decode_frame(placed, tensors)[column.name] if group_rows(placed, tensors) is None else None
+    except ValueError:  # as records, only the row at fault gets the error
+        return None
 
 
 def _group_by_types(records: Sequence[SentRecord]) -> list[list[int]]:

@@ -46,6 +46,13 @@ def cast_to_numpy(column: Column, dtype: str) -> NDArray[Any]:
     return np.concatenate(pieces)
 
 
+def wrap_numbers(values: NDArray[Any]) -> Any:
+    """Return a flat array of numbers or Booleans as an Arrow array."""
+    arrow = import_arrow()
+    content = np.packbits(values, bitorder="little") if values.dtype == np.bool_ else np.ascontiguousarray(values)
+    return arrow.Array.from_buffers(arrow.from_numpy_dtype(values.dtype), len(values), [None, arrow.py_buffer(content)])
+
+
 def join_cells(column: Column) -> bytes:
     """Return the concatenated strings of a column, which are much faster to search than its cells."""
     pieces = []
@@ -74,6 +81,4 @@ def match_cells(column: Column, pattern: str) -> NDArray[np.bool_]:
 
 def take_positions(values: Any, positions: NDArray[np.int64]) -> Any:
     """Return some rows of a table or a column."""
-    arrow = import_arrow()
-    buffer = arrow.py_buffer(np.ascontiguousarray(positions, np.int64))
-    return values.take(arrow.Array.from_buffers(arrow.int64(), len(positions), [None, buffer]))
+    return values.take(wrap_numbers(np.asarray(positions, np.int64)))

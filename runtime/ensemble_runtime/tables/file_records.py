@@ -31,6 +31,8 @@ class RecordBatch:
     """Returns them as a DataFrame of pandas. None if the file holds JSON records, and not a table."""
     errors: Mapping[int, str] = field(default_factory=dict)
     """The reason for each malformed row, by its number."""
+    read_columns: Callable[[], Mapping[str, Array]] | None = None
+    """Returns them as the argument of `list_column_records`, if each column has only numbers, Booleans or strings."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,10 @@ class KnownColumns:
     """The columns that stay text even if all cells are digits, each with the words such as NA that are not null."""
     numbers: Collection[str] = ()
     """The columns in which each cell that is a number or a Boolean is converted, even if it is 007."""
+    dates: Collection[str] = ()
+    """The columns among `texts` whose dates are respelled in ISO 8601."""
+    casts_numbers: bool = False
+    """Whether the caller gives the columns `numbers` a dtype, so that their type may differ between batches."""
 
 
 NO_KNOWN_COLUMNS = KnownColumns()
@@ -73,7 +79,7 @@ def read_csv_request(
 def read_csv_records(
     open_reader: Callable[[Warn], TableReader], warn: Warn, known: KnownColumns = NO_KNOWN_COLUMNS
 ) -> Iterator[RecordBatch]:
-    """Yield the rows of a CSV file. A column has one type throughout, so the file is opened and read twice.
+    """Yield the rows of a CSV file. A column has one type throughout, so the file is read twice, unless all are known.
 
     A column is text if a cell is neither a number nor a Boolean, or is a code such as 01234. Its empty cells are
     None, and a word such as NA stays a word. Dates stay text, as in a JSON record.
@@ -87,21 +93,31 @@ def read_csv_records(
     words = {spellings[name]: tuple(known.texts[name]) for name in known.texts if name in spellings}
     numbers = {spellings[name] for name in known.numbers if name in spellings}
     unknown = set(names) - words.keys() - numbers
-    untyped = [name for name in names if name not in words]
-    texts, floats = _find_types(reader.read(Selection(untyped, may_be_text=unknown.__contains__)))
+    typed = {*words, *numbers} if known.casts_numbers else words
+    untyped = [name for name in names if name not in typed]
+    first_pass = reader.read(Selection(untyped, may_be_text=unknown.__contains__)) if untyped else ()
+    texts, floats = _find_types(first_pass)
     for name in filter(unknown.__contains__, texts):
         warn_of_stray_text(name, texts[name], warn)
         words[name] = tuple(NULL_WORDS)
 
-    selection = Selection(names, is_text=words.__contains__, is_typed=words.__contains__, literal_values=words)
+    dates = {spellings.get(name) for name in known.dates}
+    selection = Selection(
+        names, is_text=words.__contains__, is_typed=words.__contains__, literal_values=words, is_date=dates.__contains__
+    )
     for batch in open_reader(warn).read(selection):
-        columns = dict(batch.columns)
-        for name, column in columns.items():
-            if column.dtype == object and name not in words:
-                columns[name] = _parse_each_cell(column, batch.decimal)
-            elif name in floats and name not in words:
-                columns[name] = np.ma.filled(column.astype(np.float64), np.nan)
-        yield _to_record_batch(replace(batch, columns=columns))
+        yield _to_record_batch(_unify_numbers(batch, words.keys(), floats))
+
+
+def _unify_numbers(batch: Batch, texts: Collection[str], floats: Collection[str]) -> Batch:
+    """Give the columns other than `texts` the types that they have in the whole file."""
+    columns = dict(batch.columns)
+    for name, column in columns.items():
+        if column.dtype == object and name not in texts:
+            columns[name] = _parse_each_cell(column, batch.decimal)
+        elif name in floats and name not in texts:
+            columns[name] = np.ma.filled(column.astype(np.float64), np.nan)
+    return replace(batch, columns=columns)
 
 
 def _find_types(batches: Iterable[Batch]) -> tuple[dict[str, Array], set[str]]:
@@ -123,12 +139,12 @@ def _parse_each_cell(column: Array, decimal: str) -> Array:
 
 def _to_record_batch(batch: Batch) -> RecordBatch:
     columns = batch.columns
-    return RecordBatch(
-        batch.rows.tolist(), partial(_list_records, columns), partial(_build_frame, columns), batch.errors
-    )
+    list_records = partial(list_column_records, columns)
+    return RecordBatch(batch.rows.tolist(), list_records, partial(_build_frame, columns), batch.errors, columns.copy)
 
 
-def _list_records(columns: Mapping[str, Array]) -> list[Any]:
+def list_column_records(columns: Mapping[str, Array]) -> list[Any]:
+    """Return the rows of some columns as records. NaN and a masked value become None."""
     rows = zip(*map(_list_values, columns.values()), strict=True)
     return [dict(zip(columns, row, strict=True)) for row in rows]
 

@@ -12,7 +12,7 @@ import dataclasses
 import json
 import math
 from base64 import b64encode
-from collections.abc import Collection, Iterator, Mapping, Set
+from collections.abc import Collection, Container, Iterator, Mapping, Set
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -39,6 +39,7 @@ JsonPath = tuple[str | int, ...]
 _NULL_CLASSES = ("NoneType", "NAType", "NaTType", "MaskedConstant")
 """pandas is optional, so its classes are recognized by name."""
 _dump_plain = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_dump_simplified = json.JSONEncoder(separators=(",", ":"), default=lambda value: simplify_value(value)).encode
 _DIGITS_AND_DELIMITERS = bytes.maketrans(b"123456789 \t\r\n,[-", b"000000000:::::::")
 _LONG_INTEGER = b":" + 19 * b"0"
 """The start of a number with 19 digits, after that translation. A regular expression is far slower."""
@@ -86,6 +87,33 @@ def dump_json(value: Any, *, allow_nan: bool = False, levels: int = MAX_DEPTH) -
         JsonValueError: It holds an object of an unknown class, or has more than so many levels.
     """
     return JsonText(_dump(value, allow_nan, levels))
+
+
+def dump_record(record: Any, decimal_keys: Container[str] = ()) -> str:
+    """Return a record as the JSON that a client sends, in ASCII and with the literals NaN and Infinity.
+
+    A server parses numbers as floats, so each `Decimal` under one of `decimal_keys` is sent as a string.
+
+    Raises:
+        JsonValueError: It holds an object of an unknown class, or has too many levels.
+    """
+    with suppress(ValueError, TypeError, RecursionError):  # the fast encoder lacks Decimal, and keys such as dates
+        return _dump_simplified(record)
+    if not isinstance(record, Mapping):
+        return _dump_simplified(json.loads(dump_json(record, allow_nan=True)))
+    plain = {}
+    for key, value in record.items():
+        value = _spell_decimals(value, MAX_DEPTH) if key in decimal_keys else value
+        plain[spell_key(key)] = json.loads(dump_json(value, allow_nan=True))
+    return _dump_simplified(plain)
+
+
+def _spell_decimals(value: Any, levels: int) -> Any:
+    if levels and isinstance(value, Mapping):
+        return {key: _spell_decimals(item, levels - 1) for key, item in value.items()}
+    if levels and isinstance(value, list | tuple | np.ndarray):
+        return [_spell_decimals(item, levels - 1) for item in value]
+    return str(value) if isinstance(value, Decimal) else value
 
 
 def _dump(value: Any, allow_nan: bool, levels: int) -> str:

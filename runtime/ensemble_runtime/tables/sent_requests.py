@@ -19,6 +19,8 @@ EXPECTED_BODY = (
     'instances: expected {"instances": [ROW, ...]}, or else exactly one of `inputs`, `dataframe_records` and '
     "`dataframe_split`"
 )
+TENSOR_RESULTS_PARAMETER = "tensor_results"
+"""Requests a V2 response, whose tensors keep dtypes, NaN and infinity. If they cannot hold a result, it is JSON."""
 _ROW_KEYS = frozenset(("instances", "inputs", "dataframe_records", "dataframe_split"))
 _MAX_CONTAINERS = 2**20
 _MAX_VALUES = 2**23

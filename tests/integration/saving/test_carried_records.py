@@ -5,15 +5,23 @@ from __future__ import annotations
 import csv
 import io
 import json
+import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from random import Random
 
 import numpy as np
+import pandas as pd
 import pytest
 import requests
 import tritonclient.grpc as triton
+from typer.testing import CliRunner
 
+from ensemble_runtime.errors import EnsembleError
+from ensemblectl import Ensemble
+from ensemblectl.cli.main import app
 from ensemblectl.local.serving import find_free_port
 from support.echo import draw_json, draw_record, save_echo
 from support.saving import post_record, serve, sum_metric, wait_for_engines
@@ -121,6 +129,95 @@ def test_any_value_passes_the_formats_with_columns_and_runs_once(service, send):
     ]
     returned = send(url, grpc_port, records[:1]) + send(url, grpc_port, records[1:])
     assert_carried(echo, send.__name__, records, returned)
+
+
+def invoke(*arguments, code=0):
+    result = CliRunner().invoke(app, list(map(str, arguments)))
+    assert result.exit_code == code, (result.output, result.exception)
+
+
+def write_lines(file, records):
+    file.write_text("".join(json.dumps(record) + "\n" for record in records))
+    return file
+
+
+def read_lines(*files):
+    return [json.loads(line) for file in files for line in file.read_text().splitlines()]
+
+
+def draw_records(prefix, count):
+    random = Random(read_seed() or 0)
+    return [draw_record(random, f"{prefix} {row}") for row in range(count)]
+
+
+def test_predict_carries_any_json(service, tmp_path):
+    echo, url, _ = service
+    records = draw_records("command", 600)
+    invoke("predict", url, "--data", write_lines(tmp_path / "in.jsonl", records), "--save", tmp_path / "out.jsonl")
+    assert_carried(echo, "command", records, [line["record"] for line in read_lines(tmp_path / "out.jsonl")])
+
+
+def test_predict_carries_all_columns_of_a_csv_file(service, tmp_path):
+    echo, url, _ = service
+    (tmp_path / "in.csv").write_text("zip,ticket,flow_rate,count,key\n01234,table 0,0.5,7,007\n99999,table 1,,,008\n")
+    invoke("predict", url, "--data", tmp_path / "in.csv", "--id", "key", "--save", tmp_path / "out.jsonl")
+
+    lines = read_lines(tmp_path / "out.jsonl")
+    records = [
+        {"zip": "01234", "ticket": "table 0", "flow_rate": 0.5, "count": 7},
+        {"zip": "99999", "ticket": "table 1", "flow_rate": None, "count": None},
+    ]
+    assert_carried(echo, "table", records, [line["record"] for line in lines])
+    assert [line["key"] for line in lines] == ["007", "008"]
+
+
+def test_python_api_carries_any_json_and_repeats_no_record(service):
+    echo = service[0]
+    records = draw_records("python", 600)
+    frame = pd.DataFrame({"zip": ["01234", None], "ticket": ["frame 0", "frame 1"], "id": [2**53 + 1, 7]})
+    with Ensemble.load(echo.manifest) as ensemble:
+        assert_carried(echo, "python", records, ensemble.predict(records)["record"])
+        assert_carried(echo, "frame", frame.to_dict("records"), ensemble.predict(frame)["record"])
+        with pytest.raises(EnsembleError, match="may have taken effect"):
+            ensemble.predict([{"ticket": "once kill"}])
+    assert echo.count_tickets("once") == {"once kill": 1}
+
+
+def test_score_carries_any_json_and_fails_only_the_records_at_fault(service, tmp_path):
+    echo = service[0]
+    records = draw_records("scored", 600)
+    faults = {100: "raise", 200: "crash", 300: "kill"}
+    for row, fault in faults.items():
+        records[row]["ticket"] += f" {fault}"
+    data = write_lines(tmp_path / "in.jsonl", records)
+
+    invoke("score", echo.manifest, "--data", data, "--out", tmp_path / "out", "--format", "jsonl", code=3)
+
+    returned = {line["row"]: repr(line["record"]) for line in read_lines(*(tmp_path / "out").glob("part-*"))}
+    assert returned == {row: repr(record) for row, record in enumerate(records) if row not in faults}
+    assert [error["row"] for error in read_lines(tmp_path / "out" / "_errors.jsonl")] == list(faults)
+    assert echo.count_tickets("scored") == {record["ticket"]: 1 for record in records}
+
+
+def test_stopped_score_keeps_its_rows_and_repeats_none(service, tmp_path):
+    echo = service[0]
+    tickets = [f"stopped {row} slow" for row in range(400)]
+    (tmp_path / "in.csv").write_text("ticket,zip\n" + "".join(f"{ticket},01234\n" for ticket in tickets))
+    arguments = ["score", echo.manifest, "--data", tmp_path / "in.csv", "--out", tmp_path / "out"]
+
+    for number, code in ((signal.SIGTERM, 143), (signal.SIGINT, 130)):
+        goal = len(echo.count_tickets("stopped")) + 5
+        # A shell may have started this process with SIGINT ignored.
+        command = ["env", "--default-signal=INT", sys.executable, "-m", "ensemblectl", *arguments]
+        with subprocess.Popen(command) as run:
+            wait_for(lambda goal=goal: len(echo.count_tickets("stopped")) >= goal, "some rows", 300)
+            run.send_signal(number)
+            assert run.wait(120) == code
+    assert len(echo.count_tickets("stopped")) < len(tickets)
+    invoke(*arguments)
+
+    returned = map(json.loads, pd.read_parquet(tmp_path / "out").record)
+    assert_carried(echo, "stopped", [{"ticket": ticket, "zip": "01234"} for ticket in tickets], returned)
 
 
 def send_tickets(url, tickets):

@@ -41,7 +41,7 @@ from ensemblectl.data.files import TextFormat
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 from ensemblectl.score import run as scoring_run
-from ensemblectl.score.pipeline import ScoreOptions
+from ensemblectl.score.options import ScoreOptions
 from ensemblectl.score.writer import PartWriter
 
 COLUMNS = ["a", "b", "c", "d"]

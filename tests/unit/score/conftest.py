@@ -20,6 +20,7 @@ from ensemblectl.client.server import ServedModel, TensorMetadata
 from ensemblectl.data.readers import arrow_tables, json_tables
 from ensemblectl.score import pipeline
 from ensemblectl.score import run as scoring_run
+from ensemblectl.score.options import ScoreOptions
 
 
 def echo(model: ServedModel, arrays: Any, **_: object) -> InferenceResult:
@@ -40,7 +41,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         )
         monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_, **__: server)
         shard = options.pop("shard", None)
-        chosen = pipeline.ScoreOptions(ids=ids, max_errors=10_000, **options)
+        chosen = ScoreOptions(ids=ids, max_errors=10_000, **options)
         capsys.readouterr()
         code = score_locally(
             Path(), ["data"], "out", options=chosen, profiles=[], shard=shard, output=OutputFormat.JSON

@@ -8,8 +8,8 @@ from pathlib import Path
 from ensemblectl.cli.output import BAD_ROWS_EXIT_CODE, OutputFormat, emit
 from ensemblectl.local.serving import Terminated
 from ensemblectl.messages import note
+from ensemblectl.score.options import ScoreOptions
 from ensemblectl.score.parts import Shard
-from ensemblectl.score.pipeline import ScoreOptions
 from ensemblectl.score.rendering import render_scoring_summary
 from ensemblectl.score.run import score_dataset
 

@@ -79,7 +79,9 @@ class ParquetReader(ArrowReader):
         """
         self._check_names(Selection(self.names))
         for first_row, table in self._read_tables(self.names):
-            yield RecordBatch(range(first_row, first_row + len(table)), table.to_pylist, partial(_build_frame, table))
+            rows = range(first_row, first_row + len(table))
+            read_columns = partial(_read_plain_columns, table) if all(map(_is_plain, table.schema.types)) else None
+            yield RecordBatch(rows, table.to_pylist, partial(_build_frame, table), read_columns=read_columns)
 
     def _read_tables(self, names: Sequence[str]) -> Iterator[tuple[int, Any]]:
         """Yield batches of some columns, each with the number of its first row."""
@@ -100,6 +102,24 @@ class ParquetReader(ArrowReader):
             raise DataError(f"{self.source}: not valid Parquet after row {first_row}: {_summarize(error)}") from error
         if first_row != end:
             raise DataError(f"{self.source}: not valid Parquet: its rows end at {first_row}, expected {end}")
+
+
+def _is_plain(kind: Any) -> bool:
+    types = import_pyarrow()[0].types
+    families = (types.is_integer, types.is_floating, types.is_boolean, types.is_string, types.is_large_string)
+    return any(is_member(kind) for is_member in families)
+
+
+def _read_plain_columns(table: Any) -> dict[str, Array]:
+    types = import_pyarrow()[0].types
+    columns = {}
+    for name, column in zip(table.schema.names, table.columns, strict=True):
+        is_complete_integers = types.is_integer(column.type) and not column.null_count
+        if types.is_floating(column.type) or is_complete_integers:
+            columns[name] = column.to_numpy(zero_copy_only=False)
+        else:
+            columns[name] = np.array(column.to_pylist(), object)
+    return columns
 
 
 def _build_frame(table: Any) -> Any:

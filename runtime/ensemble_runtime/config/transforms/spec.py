@@ -194,6 +194,14 @@ def _is_saved_alone(transforms: Sequence[TransformSpec]) -> bool:
     return len(transforms) == 1 and transforms[0].type == FunctionsOptions.type_name
 
 
+def name_record_results(ensemble: Transformable) -> str | None:
+    """Return the source of the results if the ensemble `runs_records`: "function" for a last function, or "rule"."""
+    options = find_functions_options(ensemble)
+    if options is None or not runs_records(ensemble):
+        return None
+    return "rule" if options.outputs is None else "function"
+
+
 def has_gpu_function(ensemble: Transformable) -> bool:
     """Return whether a saved `predict` has GPU code of its own. It parses nothing, for the scheduler's sake."""
     first = ensemble.transforms[0] if ensemble.transforms else None

@@ -454,7 +454,7 @@ class RecordScheduler(TaskScheduler):
         item = task.first_item if task.count == 1 else None
         if self._table.killed_pids[worker.worker] == worker.pid:
             message = "a worker was killed while it ran the request, which may have taken effect"
-            self._end_job(task.job, Outcome(Verdict.INTERRUPTED, {}, message=message))
+            self._end_job(task.job, Outcome(Verdict.INTERRUPTED, {}, message=message, status=503))
         else:
             message = "the function has crashed its worker; see the server log"
             self._end_job(task.job, Outcome(Verdict.TRANSFORM_FAILED, {}, message=message, item=item))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from itertools import chain
 from typing import Any, cast
@@ -71,12 +72,15 @@ class PredictFunction(SavedRecordFunctions):
         self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
         self._router.install()
         self._recognizer = self._load_project()
-        json_names = {spec.name for spec in context.items.outputs if spec.is_json}
-        self._guard = BatchGuard(json_names, list_varying_keys=options.list_varying_keys)
+        self._guard = self._create_guard()
         self._replaced: tuple[Transformable | None, frozenset[str]] = (None, frozenset())
         """The latest result of `find_replaced_members`, with its argument."""
         self._latest_rows: dict[str, Array] = {}
         """For `split`: real rows of each input."""
+
+    def _create_guard(self) -> BatchGuard:
+        json_names = {spec.name for spec in self.context.items.outputs if spec.is_json}
+        return BatchGuard(json_names, list_varying_keys=self.options.list_varying_keys)
 
     def _load_project(self) -> Recognizer | None:
         assert self.layout.predict is not None
@@ -222,6 +226,21 @@ class PredictFunction(SavedRecordFunctions):
         result = self._call_predict(argument, records[0].params, context)
         check_row_order(result, len(records))
         return self._results.split_batch(result, len(records))
+
+    def run_frame(self, frame: Any, context: RunContext) -> Tensors | list[RecordResult]:
+        """Call a vectorized function once. Return whole outputs if that is possible, and else each row's result.
+
+        Raises:
+            EnsembleError: The function has failed, or has permuted its rows.
+        """
+        count = len(frame)
+        result = self._call_predict(frame, None, context)
+        check_row_order(result, count)
+        has_columns = not isinstance(result, list | tuple)
+        if has_columns and not context.writes_json:
+            with suppress(TransformError):
+                return self._results.write_batch(result, count)
+        return [self._results.write(value, context) for value in self._results.split_batch(result, count)]
 
     def _call_predict(self, argument: Any, params: Params, context: RunContext) -> Any:
         if not self._has_routes:

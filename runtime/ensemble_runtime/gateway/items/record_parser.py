@@ -16,6 +16,7 @@ from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.row_ids import ROW_IDS_PARAMETER
 from ensemble_runtime.tables.column_values import spell_id
+from ensemble_runtime.tables.sent_requests import TENSOR_RESULTS_PARAMETER
 
 _PARAMETERS_KEY = b'"parameters"'
 _RESULTS_KEY = "predictions"
@@ -48,6 +49,8 @@ class RecordParser(ItemParser):
         is_mlflow = body_format is BodyFormat.MLFLOW
         if parameters is None:
             request.outputs, request.options = self._mlflow_choices if is_mlflow else self._default_choices
+        elif isinstance(parameters, dict) and parameters.get(TENSOR_RESULTS_PARAMETER) is True:
+            request = self._add_parameters(request, {"parameters": parameters})
         elif is_mlflow:
             request = self._complete_mlflow(request, parameters)
         else:

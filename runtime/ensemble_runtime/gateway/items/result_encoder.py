@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 import orjson
@@ -48,13 +49,21 @@ class ResultEncoder(ItemEncoder):
             self._takes_whole_results = self.can_return_whole_results(request)
             self._flattens_results = any(choice.is_flattened for choice in request.outputs)
         lease.accepts_whole_results = self._takes_whole_results
-        lease.writes_json = self._runs_records and self._takes_whole_results and not self._flattens_results
+        is_json = self._takes_whole_results and request.v1_key is not None
+        lease.writes_json = self._runs_records and is_json and not self._flattens_results
 
     def can_return_whole_results(self, request: InferRequest) -> bool:
-        """Return whether a request asks for the results as JSON, and for nothing that is derived from tensors."""
-        if request.v1_key is None or len(request.outputs) != len(self._specs):
+        """Return whether a request accepts the results as JSON, and needs nothing that is derived from tensors."""
+        accepts_json = request.v1_key is not None or request.body is not None
+        if not accepts_json or len(request.outputs) != len(self._specs):
             return False
         return all(choice.name == spec.name for choice, spec in zip(request.outputs, self._specs, strict=True))
+
+    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+        """See `ResponseEncoder.encode`, and `TENSOR_RESULTS_PARAMETER`."""
+        if request.v1_key is None and _has_whole_results(lease):
+            request = replace(request, v1_key="predictions")
+        return super().encode(request, outcome, lease)
 
     def encode_plain(self, request: InferRequest, lease: Lease) -> Response | None:
         """See `ResponseEncoder.encode_plain`."""

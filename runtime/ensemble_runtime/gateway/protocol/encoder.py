@@ -376,9 +376,9 @@ def _count_inline_rows(spec: TensorSpec) -> int:
 
 def outcome_error(outcome: Outcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
-    if outcome.verdict is Verdict.INTERRUPTED:
+    if outcome.verdict is Verdict.INTERRUPTED and outcome.status is None:
         return unavailable(outcome.message or "the combiner is restarting; retry the request")
-    if outcome.status is not None:  # the message is the function's own
+    if outcome.status is not None:  # the function has run, so the response invites no retry
         reason = FailureReason.INVALID if outcome.status < 500 else FailureReason.INTERNAL
         return RequestError(outcome.status, outcome.message, reason)
     item = "" if outcome.item is None else f"item {outcome.item}: "

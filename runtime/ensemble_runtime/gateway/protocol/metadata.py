@@ -14,7 +14,7 @@ from ensemble_runtime.config.example_requests import list_configuration_examples
 from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
-from ensemble_runtime.config.transforms.spec import can_return_members
+from ensemble_runtime.config.transforms.spec import can_return_members, name_record_results
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 
@@ -111,6 +111,9 @@ def _list_transform_parameters(config: RuntimeConfig) -> dict[str, str]:
         "timeout_ms": f"{config.serving.timeout_ms:.9g}",
         "max_body_bytes": str(config.serving.max_body_mib << 20),
     }
+    record_results = name_record_results(config)
+    if record_results is not None:
+        parameters["record_results"] = record_results
     if not can_return_members(config):
         parameters["return_members"] = "false"
         parameters["disagreement"] = "false"

@@ -1,0 +1,140 @@
+"""Runs a vectorized `predict` on whole tables, with the models' own methods; see `commands.frames`.
+
+For a cheap function, planning and starting a server take longer than a script needs for a million rows.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import groupby
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.commands.frames import FrameCall, FrameFailure, FrameResults, FramesRequest
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.verification import SAMPLES_KEY
+from ensemble_runtime.devices.binding import hide_gpus
+from ensemble_runtime.devices.threads import limit_program_threads
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.predict.transform import PredictFunction
+from ensemble_runtime.functions.result_writer import RecordResult
+from ensemble_runtime.functions.row_order import PermutedRowsError
+from ensemble_runtime.functions.sent_frames import build_column_frame
+from ensemble_runtime.functions.transform import RecordFailure
+from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.tables.file_records import list_column_records
+from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.records import WHOLE_RESULT, MemberCall, Members, Place, RunContext, join_whole_result
+from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.verification.transforms import check_transforms
+
+_CHECK_SECONDS = 0.05
+"""The CPU time of the stored check, after its first request."""
+
+
+class _OwnMethods(Members):
+    def choose_place(self, member: str, size: int) -> Place:
+        return Place.OWN_METHOD
+
+    def predict(self, call: MemberCall) -> Tensors:
+        return {}
+
+
+def serve_frames(request: FramesRequest, cache: Path) -> int:
+    """Reply to each call, until the socket is closed."""
+    connection = Connection(os.dup(1))
+    os.dup2(2, 1)  # the function may print
+    sys.stdout = sys.stderr
+    function = None
+    with suppress(EnsembleError):  # the server then reports the cause
+        function = _load_function(request, cache)
+    gc.freeze()
+    with suppress(EOFError, ConnectionError):
+        connection.send(function is not None)
+        while function is not None:
+            connection.send(_run_call(function, connection.recv()))
+    return 0
+
+
+def _load_function(request: FramesRequest, cache: Path) -> PredictFunction | None:
+    """Return the checked function, or None if its results depend on a member's file."""
+    hide_gpus()
+    limit_program_threads()
+    files = fetch_transform_files(request, cache)
+    chain = load_chain(request, files)
+    (function,) = chain.transforms
+    assert isinstance(function, PredictFunction)
+    if function.find_replaced_members(request):
+        return None
+    if request.verification is not None and not function.options.side_effects:
+        files[SAMPLES_KEY] = fetch(request.verification.source, cache)
+        config = cast(RuntimeConfig, request)  # the check reads only fields that both have
+        check_transforms(chain, config, files, cpu_seconds=_CHECK_SECONDS, runs_own_methods=True)
+    return function
+
+
+def _run_call(function: PredictFunction, call: FrameCall) -> FrameResults | FrameFailure:
+    names = [spec.name for spec in function.context.items.outputs]
+    wanted = frozenset(() if call.writes_json else (*names, WHOLE_RESULT))
+    context = RunContext(wanted, _OwnMethods(), writes_json=call.writes_json)
+    try:
+        if isinstance(call.rows, str):
+            return _run_records(function, json.loads(call.rows), context)
+        return _run_columns(function, call.rows, context)
+    except EnsembleError as error:
+        return FrameFailure(str(error))
+    except Exception as error:  # the objects of a result may raise anything
+        return FrameFailure(summarize_error(error))
+
+
+def _run_columns(function: PredictFunction, columns: Mapping[str, Any], context: RunContext) -> FrameResults:
+    frame = build_column_frame(function.reader, columns) if function.layout.takes_frames else None
+    if frame is not None:
+        try:
+            results = function.run_frame(frame, context)
+            return _stack_results(results) if isinstance(results, list) else [results]
+        except PermutedRowsError:  # as records, the rows run again in groups
+            if function.options.side_effects:
+                raise
+    return _run_records(function, list_column_records(columns), context)
+
+
+def _run_records(function: PredictFunction, records: Sequence[dict[str, Any]], context: RunContext) -> FrameResults:
+    (outcome,) = function.run_requests([list(map(function.reader.read, records))], context)
+    if isinstance(outcome, RecordFailure):
+        raise outcome.error
+    assert isinstance(outcome, list)
+    return _stack_results(outcome)
+
+
+def _stack_results(results: Sequence[RecordResult]) -> FrameResults:
+    stacked: list[Mapping[str, Any] | bytes] = []
+    for shapes, group in groupby(results, _list_shapes):
+        if shapes is None:
+            stacked += map(_read_json, group)
+            continue
+        rows = [result.tensors or {} for result in group]
+        stacked.append({name: np.stack([row[name] for row in rows]) for name in shapes})
+    return stacked
+
+
+def _list_shapes(result: RecordResult) -> dict[str, tuple[int, ...]] | None:
+    if result.tensors is None or WHOLE_RESULT in result.tensors:
+        return None
+    return {name: values.shape for name, values in result.tensors.items()}
+
+
+def _read_json(result: RecordResult) -> bytes:
+    if result.text is not None:
+        return result.text
+    assert result.tensors is not None
+    return join_whole_result(result.tensors[WHOLE_RESULT].item())
