@@ -158,6 +158,8 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
 
     shares_calls = False
     """Whether records of several requests gain from running together, and may."""
+    calls_members = True
+    """Whether the functions may call a member."""
     is_vectorized = False
     """Whether one call of the function takes many records."""
 

@@ -66,7 +66,7 @@ class PredictFunction(SavedRecordFunctions):
         real_models.update(self.layout.predict.identities or ())
         routes = [route for route in list_routes(self.layout, self._rows) if route.call.model in real_models]
         self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
-        self._has_routes = bool(routes)
+        self.calls_members = bool(routes)
         routed = {route.call.model for route in routes}
         models = {name: model for name, model in models.items() if name in routed}
         self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
@@ -243,7 +243,7 @@ class PredictFunction(SavedRecordFunctions):
         return [self._results.write(value, context) for value in self._results.split_batch(result, count)]
 
     def _call_predict(self, argument: Any, params: Params, context: RunContext) -> Any:
-        if not self._has_routes:
+        if not self.calls_members:
             return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
         if self._recognizer is not None:
             self._recognizer.watch_classes()

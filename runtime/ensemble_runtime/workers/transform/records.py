@@ -151,7 +151,8 @@ class RecordRunner:
                 count += task.count
         if opened:
             self._table.items[self._worker] += count
-            self._begin(opened, count, settings)
+            if self._transform.calls_members:
+                self._begin(opened, count, settings)
             self._run_open_tasks(opened, context)
         session.send_held()
         return count
@@ -250,7 +251,7 @@ class RecordRunner:
         members = self._members
         if isinstance(members, CellMembers) and members.hands_over:
             return Answered(task.number, None, None, ())
-        categories = members.take_unknown_categories(position, task.count)
+        categories = members.take_unknown_categories(position, task.count) if self._transform.calls_members else ()
         if isinstance(outcome, BatchResult):
             batches = None if outcome.tensors is None else [outcome.tensors]
             return Answered(task.number, outcome.texts, batches, categories)
