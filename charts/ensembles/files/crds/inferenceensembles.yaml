@@ -1384,10 +1384,10 @@ spec:
 
                         - predict <boolean>: One function calls the members, and returns the results. Default: false.
 
-                        - namedResults <boolean>: `predict` returns a mapping, so even a single output has its name. Default:
+                        - namedResults <boolean>: The result is a mapping, so even a single output has its name. Default:
                         false.
 
-                        - sentRecords <boolean>: The functions get the records of a JSON request as they were sent. Default:
+                        - sentRecords <boolean>: It has no effect: record functions always get the JSON as sent. Default:
                         false.
 
                         - exactResults <boolean>: JSON responses keep a result that is a list of one number. Default: false.
