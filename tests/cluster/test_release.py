@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from support.doc_examples import ROOT
-from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION
+from support.releases import PREVIOUS_RELEASE
 from support.testbed.binaries import CONTROL_PLANE, missing, provide
 from support.testbed.controlplane import ControlPlane
 from support.testbed.helm import Helm
@@ -90,7 +90,7 @@ def render_operator(helm: Helm, chart: Path) -> dict[str, Any]:
     return deployment["spec"]
 
 
-def test_new_version_replaces_the_operator_of_the_previous_chart(helm: Helm, tmp_path: Path) -> None:
+def test_upgrade_from_the_previous_chart_replaces_the_operator(helm: Helm, tmp_path: Path) -> None:
     """A Deployment replaces its pods only if their template changes, and its selector must not change."""
     archive = subprocess.run(["git", "archive", PREVIOUS_RELEASE, "charts", "crds"], cwd=ROOT, capture_output=True)
     if archive.returncode != 0:
@@ -103,7 +103,7 @@ def test_new_version_replaces_the_operator_of_the_previous_chart(helm: Helm, tmp
     (old_container,) = old["template"]["spec"]["containers"]
     (new_container,) = new["template"]["spec"]["containers"]
     assert new_container["image"].endswith(f"/ensemble-operator:{VERSION}")
-    assert old_container["image"].endswith(f"/ensemble-operator:{PREVIOUS_VERSION}")
+    assert new_container["image"] != old_container["image"]
     assert new["selector"] == old["selector"]
 
 

@@ -23,7 +23,6 @@ from support.releases import (
     UNSUPPORTED_RELEASE,
     extract_release,
     read_upgrade_command,
-    tag_images_with_commit,
 )
 from support.testbed.binaries import provide
 from support.testbed.helm import Helm
@@ -85,7 +84,6 @@ def installation(
 ) -> Iterator[Installation]:
     helm = Helm(provide(["helm"], print)["helm"], tmp_path, kwok.plane.kubeconfig())
     previous = extract_release(request.param, tmp_path / "previous")
-    tag_images_with_commit(previous, request.param)
     helm.install("ensembles", namespace, {"watchNamespaces": [namespace]}, chart=previous / "charts" / "ensembles")
     space = Space(kwok.plane, namespace)
     space.profiles("a", "b")

@@ -7,11 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import yaml
 
 ROOT = Path(__file__).parents[2]
-RELEASE_9 = "ce7b9f9c"
-"""It had the version 0.9.0."""
 PREVIOUS_RELEASE = "ce7b9f9c"
 PREVIOUS_VERSION = "0.9.0"
 SUPPORTED_RELEASES = {9: "ce7b9f9c"}
@@ -31,13 +28,6 @@ def extract_release(commit: str, folder: Path) -> Path:
     folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
     return folder
-
-
-def tag_images_with_commit(source: Path, commit: str) -> None:
-    """Change the default tags of a release's chart. Until the next release, the checkout has the same version."""
-    file = source / "charts" / "ensembles" / "Chart.yaml"
-    chart = yaml.safe_load(file.read_text())
-    file.write_text(yaml.safe_dump(chart | {"appVersion": commit}))
 
 
 def read_upgrade_command() -> list[str]:

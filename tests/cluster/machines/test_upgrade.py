@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.releases import PREVIOUS_RELEASE, extract_release, read_upgrade_command, tag_images_with_commit
+from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, extract_release, read_upgrade_command
 from support.testbed import enclosure, images
 from support.testbed.cluster import OPERATORS, Cluster
 from support.testbed.machines import Machines
@@ -20,7 +20,7 @@ from support.testbed.served import READY_SECONDS, Served
 from support.wheels import build_wheel
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-OLD, NEW = PREVIOUS_RELEASE, version("ensemblectl")
+OLD, NEW = PREVIOUS_VERSION, version("ensemblectl")
 OPERATOR, RUNTIME = "localhost/ensemble-operator", "localhost/ensemble-runtime"
 WAIT = ("--wait", "--timeout", "240s")
 
@@ -29,7 +29,6 @@ WAIT = ("--wait", "--timeout", "240s")
 def previous_revision(machines: Machines, cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     """Install the previous release with its default tags, and return the number of that Helm revision."""
     source = extract_release(PREVIOUS_RELEASE, tmp_path / "previous")
-    tag_images_with_commit(source, PREVIOUS_RELEASE)
     wheel = build_wheel(tmp_path, source)
     _, operator, runtime = enclosure.archives()[:3]
     archive = tmp_path / "image.tar"
@@ -50,8 +49,12 @@ def previous_revision(machines: Machines, cluster: Cluster, tmp_path: Path) -> I
     cluster.chart.install()
 
 
-def list_runtime_images(ensemble: Served) -> set[str]:
-    return {pod["spec"]["containers"][0]["image"] for pod in ensemble.pods()}
+def read_runtime_versions(ensemble: Served) -> set[str]:
+    versions = set()
+    for pod in ensemble.pods():
+        command = ("exec", pod["metadata"]["name"], "-c", "runtime", "--", "ensemble-runtime", "--version")
+        versions.add(ensemble.cluster.plane.kubectl(*command, namespace=ensemble.space.namespace).strip())
+    return versions
 
 
 def run_helm(ensemble: Served, *arguments: str) -> None:
@@ -106,7 +109,7 @@ def test_upgrade_and_rollback_fail_no_request(
         run_helm(ensemble, *read_upgrade_command())
         assert get_state(ensemble) == "Outdated"
         replace_pod(ensemble)
-        assert list_runtime_images(ensemble) == {f"{RUNTIME}:{OLD}-onnx"}
+        assert read_runtime_versions(ensemble) == {OLD}
         before = ensemble.containers()
         first, second = ensemble.manifest["spec"]["members"]
         ensemble.apply(members=[first | {"weight": 7}, second])
@@ -131,14 +134,14 @@ def test_upgrade_and_rollback_fail_no_request(
         run_helm(ensemble, *read_upgrade_command(), "--set", "runtime.onnx.tag=")
         subprocess.run(upgrade, env=machines.environment(namespace), check=True)
         assert get_state(ensemble) == "Current"
-        assert list_runtime_images(ensemble) == {f"{RUNTIME}:{NEW}-onnx"}
+        assert read_runtime_versions(ensemble) == {NEW}
 
         # The old operator takes over the new pods, and a restart returns them to its runtime.
         run_helm(ensemble, "rollback", ensemble.cluster.chart.release, previous_revision)
         assert get_state(ensemble) == "Outdated"
         subprocess.run(["ensemblectl", "restart", ensemble.name], env=machines.environment(namespace), check=True)
         ensemble.wait("UpToDate")
-        assert list_runtime_images(ensemble) == {f"{RUNTIME}:{OLD}-onnx"}
+        assert read_runtime_versions(ensemble) == {OLD}
         load.more()
 
     print(load.summary())
