@@ -137,14 +137,16 @@ def _write_folder(
     difference = None if check.largest_difference is None else check.largest_difference + observation.drift
     models = plain.definition.models
     speedups = {model.name: check.speedups[model.member] for model in models if model.member in check.speedups}
+    formats = {model.name: str(member.source["format"]) for model, member in zip(models, stored, strict=True)}
+    mismatches = {flips.output: len(flips.mismatched_rows) for flips in check.flips}
     return SaveReport(
         destination / MANIFEST,
-        {model.name: str(member.source["format"]) for model, member in zip(models, stored, strict=True)},
+        formats,
         cases.records,
         len(workspace.data),
         difference,
         warnings,
-        {flips.output: len(flips.mismatched_rows) for flips in check.flips},
+        mismatches,
         was_served=verify,
         acceleration=describe_acceleration(models, stored, _read_generated(draft)["spec"]),
         devices=check.devices,

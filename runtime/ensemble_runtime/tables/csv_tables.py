@@ -45,7 +45,8 @@ def limit_request_columns(inputs: Sequence[TensorSpec]) -> int:
     """Return the number of columns that a request may have. Each costs about 14 KiB, even if it is not used."""
     count = _SPARE_REQUEST_COLUMNS
     for tensor in inputs:
-        count += math.prod(size if size >= 0 else tensor.max_length or 1 for size in tensor.shape)
+        variable_size = tensor.max_length or 1
+        count += math.prod(size if size >= 0 else variable_size for size in tensor.shape)
     return min(count, _MAX_FILE_COLUMNS)
 
 

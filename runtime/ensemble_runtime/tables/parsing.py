@@ -126,7 +126,8 @@ def is_number(text: str) -> bool:
 
 def warn_of_stray_text(name: str, cells: Iterable[str | None], warn: Warn) -> None:
     """Report a column that is taken as text although most of its cells are numbers."""
-    texts = [text for text in cells if text is not None and text.lower() not in MISSING_VALUES]
+    filled = [text for text in cells if text is not None]
+    texts = [text for text in filled if text.lower() not in MISSING_VALUES]
     others = [text for text in texts if not is_number(text)]
     if others and 2 * len(others) <= len(texts):
         warn(f"warning: column '{name}' holds numbers, but is taken as text because of '{others[0][:40]}'")
