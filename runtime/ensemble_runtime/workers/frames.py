@@ -8,7 +8,6 @@ from __future__ import annotations
 import gc
 import json
 import os
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -35,7 +34,9 @@ from ensemble_runtime.tables.file_records import list_column_records
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.records import WHOLE_RESULT, MemberCall, Members, Place, RunContext, join_whole_result
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
-from ensemble_runtime.verification.transforms import check_transforms
+from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.verification.transforms import check_transforms, is_checked_on_requests
+from ensemble_runtime.workers.transform.check_process import CheckProcess
 
 _CHECK_SECONDS = 0.05
 """The CPU time of the stored check, after its first request."""
@@ -53,7 +54,6 @@ def serve_frames(request: FramesRequest, cache: Path) -> int:
     """Reply to each call, until the socket is closed."""
     connection = Connection(os.dup(1))
     os.dup2(2, 1)  # the function may print
-    sys.stdout = sys.stderr
     function = None
     with suppress(EnsembleError):  # the server then reports the cause
         function = _load_function(request, cache)
@@ -66,19 +66,28 @@ def serve_frames(request: FramesRequest, cache: Path) -> int:
 
 
 def _load_function(request: FramesRequest, cache: Path) -> PredictFunction | None:
-    """Return the checked function, or None if its results depend on a member's file."""
+    """Return the checked function, or None if it needs a server: for a member's file, or to check it without a fork."""
     hide_gpus()
     limit_program_threads()
     files = fetch_transform_files(request, cache)
+    watch = ForkWatch()
     chain = load_chain(request, files)
     (function,) = chain.transforms
     assert isinstance(function, PredictFunction)
     if function.find_replaced_members(request):
         return None
-    if request.verification is not None and not function.options.side_effects:
-        files[SAMPLES_KEY] = fetch(request.verification.source, cache)
-        config = cast(RuntimeConfig, request)  # the check reads only fields that both have
-        check_transforms(chain, config, files, cpu_seconds=_CHECK_SECONDS, runs_own_methods=True)
+    config = cast(RuntimeConfig, request)  # the check reads only fields that both have
+    if request.verification is None or not is_checked_on_requests(config):
+        return function
+    if watch.find_obstacle() is not None:
+        return None
+    files[SAMPLES_KEY] = fetch(request.verification.source, cache)
+
+    def check() -> bool:
+        watch.reopen_files()
+        return check_transforms(chain, config, files, cpu_seconds=_CHECK_SECONDS, runs_own_methods=True)
+
+    CheckProcess(check).wait()
     return function
 
 
