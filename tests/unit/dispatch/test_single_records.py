@@ -229,3 +229,10 @@ def test_worker_holds_less_of_a_slower_function(seconds, held_tasks, task_record
     pace = Pace(shares_calls=False, is_vectorized=False, can_queue=True)
     pace.record(seconds, tasks=1, records=1)
     assert (pace.held_tasks, pace.task_records) == pytest.approx((held_tasks, task_records), rel=0.1)
+
+
+def test_vectorized_function_with_a_long_fixed_time_gets_full_batches():
+    pace = Pace(shares_calls=True, is_vectorized=True, can_queue=True)
+    for _ in range(10):
+        pace.record(0.1, tasks=pace.held_tasks, records=pace.held_tasks)
+    assert pace.held_tasks == 64

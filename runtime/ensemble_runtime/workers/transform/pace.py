@@ -13,6 +13,8 @@ _LONG_TASK_SECONDS = 0.02
 """Beside such a task, the wait for the next one is negligible."""
 _SHARED_SECONDS = 0.05
 """The time of the code of tasks that share a call of the members. The first one waits that long for the others."""
+_VECTORIZED_SECONDS = 0.5
+"""The same for a vectorized function. Most of its time is fixed, so a smaller batch would hardly be faster."""
 _SLICE_SECONDS = 0.01
 """The time of the records in one task. A request with more is divided among the workers."""
 _MAX_SLICE_RECORDS = 1024
@@ -47,7 +49,8 @@ class Pace:
 
     def _count_tasks(self, task_seconds: float) -> int:
         if self._shares_calls:
-            return _count_fitting(_SHARED_SECONDS, task_seconds, _MAX_TASKS)
+            seconds = _VECTORIZED_SECONDS if self._is_vectorized else _SHARED_SECONDS
+            return _count_fitting(seconds, task_seconds, _MAX_TASKS)
         if not self._can_queue or task_seconds > _LONG_TASK_SECONDS:
             return 1
         return 1 + _count_fitting(_QUEUE_SECONDS, task_seconds, _MAX_TASKS - 1)
