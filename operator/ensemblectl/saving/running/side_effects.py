@@ -148,7 +148,7 @@ class SideEffectWatch:
     def _check_file(self, file: Any) -> None:
         status = os.fstat(file.fileno())
         is_standard_stream = any(os.path.samestat(status, os.fstat(descriptor)) for descriptor in (1, 2))
-        if not is_standard_stream and file not in (sys.stdout, sys.stderr):
+        if not is_standard_stream:
             self._add_written(file.name)
 
     def _check_statement(self, owner: Any, *, has_returned: bool) -> None:
