@@ -23,6 +23,7 @@ from ensemblectl.host.client import RuntimeCommandError
 from ensemblectl.local.measured_plans import load_measured_plan
 from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemblectl.local.serving import Tuning, local_runtime_config
+from ensemblectl.local.unprofiled_plans import may_run_in_place
 
 _SHORT_JOB_SECONDS = 30.0
 """A job that the reference models finish in this time cannot repay full profiles."""
@@ -73,6 +74,16 @@ def plan_known_job(
     if can_enlarge():
         return _plan(_with_large_batches(manifest), profiles, quick=False)
     return planned
+
+
+def plan_single_records(manifest: Manifest, profiles: Sequence[Path], rows: int) -> OfflinePlan:
+    """Like `plan_known_job`. Functions that run in place start as under `up`, because no profile changes their plan."""
+    if may_run_in_place(manifest.ensemble.spec):
+        prepared = prepare_planning(manifest, profiles, quick=True, has_few_rows=rows <= _LARGE_BATCH, shows_plan=False)
+        if prepared.is_nominal:
+            tuning = Tuning.ON_DEMAND if rows <= _LARGE_BATCH else Tuning.WHILE_SERVING
+            return OfflinePlan(prepared, _solve(prepared), tuning)
+    return plan_known_job(manifest, profiles, rows)
 
 
 def plan_open_job(manifest: Manifest, profiles: Sequence[Path]) -> OfflinePlan:

@@ -128,6 +128,8 @@ class OfflineServer:
         """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
         planned = make_plan(manifest, profiles)
         prepared, self.plan = planned.prepared, planned.plan
+        self.planned_rate = None if prepared.is_nominal else self.plan.throughput
+        """Rows per second, if the members have been profiled."""
         self.is_provisional = prepared.is_provisional
         self.spec = prepared.ensemble.spec
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))

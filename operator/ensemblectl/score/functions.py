@@ -40,6 +40,8 @@ _MIN_THREADS, _MAX_THREADS = 3, 64
 _ALL_CONNECTIONS = 256
 """Each carries one record at a time. With that many, the members still get full batches."""
 _MIN_CONNECTIONS = 4
+_REQUESTS_PER_CONNECTION = 16
+"""Each batch opens its own connections, and one costs more than a request."""
 
 Rows = Sequence[Any] | Mapping[str, NDArray[Any]]
 """Records, or the columns of `RecordBatch.read_columns`."""
@@ -128,7 +130,8 @@ class ServerRunner:
             else:
                 outcomes[part.start] = CallOutcome(part, [outcome])
 
-        self._client.send(texts, parts, self._connections, keep_outcome)
+        connections = max(_MIN_CONNECTIONS, len(parts) // _REQUESTS_PER_CONNECTION)
+        self._client.send(texts, parts, min(connections, self._connections), keep_outcome)
         return [outcomes[part.start] for part in parts]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import asdict, dataclass
 from datetime import timedelta
@@ -33,7 +33,7 @@ from ensemblectl.data.inputs import FILE_IDS_MESSAGE
 from ensemblectl.data.items import has_path_column, list_items
 from ensemblectl.host.pool import HOSTS
 from ensemblectl.local.measured_plans import stable_hash
-from ensemblectl.local.offline_plans import plan_known_job
+from ensemblectl.local.offline_plans import OfflinePlan, plan_known_job, plan_single_records
 from ensemblectl.local.private_server import OfflineServer, read_offline_manifest
 from ensemblectl.local.serving import raise_on_sigterm
 from ensemblectl.manifest_file import read_manifest
@@ -111,7 +111,7 @@ class _Run:
         traits = None if model.record_results is None else read_traits(ensemble.spec)
         has_tables = not self.dataset.is_images and not self.dataset.units[0].has_paths
         if not (has_tables and self.options.explain is None and can_send_records(self.dataset.sources, model)):
-            with closing(self._start_server()) as server:
+            with closing(self._start_server(plan_known_job)) as server:
                 arguments = (server, self.dataset, self.store, self.options, self.ids)
                 self._run_stream(Pipeline(*arguments, traits))
             return
@@ -136,17 +136,16 @@ class _Run:
 
     def _score_on_server(self, traits: FunctionTraits) -> None:
         writes_json = self.options.format is ScoreFormat.JSONL
-        with closing(self._start_server()) as server:
+        plan_job = plan_known_job if traits.is_vectorized else plan_single_records
+        with closing(self._start_server(plan_job)) as server:
             model = server.model
             runner = ServerRunner(model, RecordClient(model, self.options.parameters, writes_json=writes_json), traits)
             self._run_stream(RecordStream(runner, model, traits, self.dataset, self.store, self.options, self.ids))
 
-    def _start_server(self) -> OfflineServer:
+    def _start_server(self, plan_job: Callable[..., OfflinePlan]) -> OfflineServer:
         rows = _estimate_rows(self.manifest.ensemble.spec, self.dataset, self._weigh_pending_units(), self.options)
-        server = OfflineServer(
-            self.manifest, self.profiles, _warm_up_arrow, make_plan=partial(plan_known_job, rows=rows)
-        )
-        self._planned_rate = server.plan.throughput
+        server = OfflineServer(self.manifest, self.profiles, _warm_up_arrow, make_plan=partial(plan_job, rows=rows))
+        self._planned_rate = server.planned_rate
         return server
 
     def _weigh_pending_units(self) -> int:
