@@ -13,6 +13,7 @@ from ensemble_runtime.dispatch.transforms.admission import MemoryAdmission
 from ensemble_runtime.dispatch.transforms.tasks import Task, TaskState
 
 BUDGET = 100
+WORKER: Any = object()
 
 
 def make_task(number: int, priority: int = 0) -> Task:
@@ -31,24 +32,26 @@ def test_small_item_does_not_overtake_a_large_one_without_a_priority() -> None:
     running = add_waiting(admission, 0, 60)
     small = add_waiting(admission, 2, 10)
     large = add_waiting(admission, 1, 90)
-    assert list(admission.admit_tasks(())) == [running]
+    assert list(admission.admit_tasks()) == [running]
 
     urgent = add_waiting(admission, 3, 10, priority=1)
-    assert list(admission.admit_tasks(())) == [urgent]
+    assert list(admission.admit_tasks()) == [urgent]
 
     running.state = urgent.state = TaskState.ENDED
-    assert list(admission.admit_tasks(())) == [large, small]
+    assert list(admission.admit_tasks()) == [large, small]
 
 
 def test_cancelled_item_keeps_its_memory_while_a_worker_has_it() -> None:
     admission = MemoryAdmission(BUDGET)
     first = add_waiting(admission, 0, 60)
     second = add_waiting(admission, 1, 60)
-    assert list(admission.admit_tasks(())) == [first]
+    assert list(admission.admit_tasks()) == [first]
 
     first.state = TaskState.ENDED
-    assert not list(admission.admit_tasks({first}))
-    assert list(admission.admit_tasks(())) == [second]
+    first.worker = WORKER
+    assert not list(admission.admit_tasks())
+    first.worker = None
+    assert list(admission.admit_tasks()) == [second]
 
 
 def test_busy_worker_estimates_one_item_at_a_time_unless_it_retries_one() -> None:
@@ -83,11 +86,13 @@ def test_budget_holds_and_every_item_is_admitted(seed: int) -> None:
             task = generator.choice(in_workers)
             if task.state is TaskState.ENDED:
                 in_workers.remove(task)
+                task.worker = None
             task.state = TaskState.ENDED
 
-        for task in admission.admit_tasks(in_workers):
+        for task in admission.admit_tasks():
             waiting.remove(task)
             in_workers.append(task)
+            task.worker = WORKER
         assert sum(task.memory_bytes or 0 for task in in_workers) <= BUDGET
     assert not waiting
 
@@ -98,9 +103,9 @@ def test_two_sets_of_workers_share_the_budget_in_the_order_of_arrival() -> None:
     running = add_waiting(old, 0, 60)
     waiting = add_waiting(old, 1, 60)
     later = add_waiting(new, 2, 30)
-    assert list(old.admit_tasks(())) == [running]
-    assert not list(new.admit_tasks(()))
+    assert list(old.admit_tasks()) == [running]
+    assert not list(new.admit_tasks())
 
     running.state = TaskState.ENDED
-    assert list(old.admit_tasks(())) == [waiting]
-    assert list(new.admit_tasks(())) == [later]
+    assert list(old.admit_tasks()) == [waiting]
+    assert list(new.admit_tasks()) == [later]
