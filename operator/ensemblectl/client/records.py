@@ -15,7 +15,7 @@ import numpy as np
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import list_json_columns
 from ensemble_runtime.tables.json_values import JsonValueError, dump_record
-from ensemble_runtime.tables.sent_requests import TENSOR_RESULTS_PARAMETER
+from ensemble_runtime.tables.sent_records import TENSOR_RESULTS_PARAMETER
 from ensemble_runtime.util.http_response import RawResponse
 from ensemblectl.client.connection import connect, run_concurrently
 from ensemblectl.client.inference import (

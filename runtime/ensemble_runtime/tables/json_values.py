@@ -22,7 +22,6 @@ from typing import Any
 from uuid import UUID
 
 import numpy as np
-import orjson
 
 from ensemble_runtime.tables.file_values import FileContent, read_path
 
@@ -40,9 +39,6 @@ _NULL_CLASSES = ("NoneType", "NAType", "NaTType", "MaskedConstant")
 """pandas is optional, so its classes are recognized by name."""
 _dump_plain = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _dump_simplified = json.JSONEncoder(separators=(",", ":"), default=lambda value: simplify_value(value)).encode
-_DIGITS_AND_DELIMITERS = bytes.maketrans(b"123456789 \t\r\n,[-", b"000000000:::::::")
-_LONG_INTEGER = b":" + 19 * b"0"
-"""The start of a number with 19 digits, after that translation. A regular expression is far slower."""
 
 
 class JsonValueError(ValueError):
@@ -53,31 +49,6 @@ class JsonText(str):
     """The text of a JSON value, which a writer of JSON must not quote."""
 
     __slots__ = ()
-
-
-def load_json_text(text: bytes | bytearray | memoryview) -> Any:
-    """Parse JSON, accepting the literals NaN and Infinity that Python's `json` and many clients write.
-
-    Raises:
-        orjson.JSONDecodeError: It is invalid.
-    """
-    try:
-        return orjson.loads(text)
-    except orjson.JSONDecodeError as error:
-        copy = bytes(text)
-        if b"NaN" in copy or b"Infinity" in copy or "infinity" in error.msg:
-            with suppress(ValueError, RecursionError):
-                return json.loads(copy)
-        raise
-
-
-def load_json_exactly(text: bytes) -> Any:
-    """Like `load_json_text`, but keep the integers beyond 64 bits, which orjson rounds."""
-    value = load_json_text(text)
-    if _LONG_INTEGER in text.translate(_DIGITS_AND_DELIMITERS):
-        with suppress(RecursionError, ValueError):
-            return json.loads(text)
-    return value
 
 
 def dump_json(value: Any, *, allow_nan: bool = False, levels: int = MAX_DEPTH) -> JsonText:

@@ -18,6 +18,9 @@ from ensemble_runtime.tables.parsing import parse_number
 _BOOLEANS = {"false": 0, "true": 1}
 _MAX_NUMBER_CHARACTERS = 64
 
+TENSOR_RESULTS_PARAMETER = "tensor_results"
+"""Requests a V2 response, whose tensors keep dtypes, NaN and infinity. If they cannot hold a result, it is JSON."""
+
 Params = dict[str, Any] | None
 """MLflow's arguments for the function, if the request has any."""
 

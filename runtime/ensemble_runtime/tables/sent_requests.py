@@ -1,4 +1,4 @@
-"""Lists the records in the JSON body of a request to saved functions. Pure.
+"""Parses the JSON body of a request, and lists its records for saved functions. Pure.
 
 A record is never judged or changed here, because only the functions know what they accept. The layouts without keys,
 such as rows of values, get the keys of the sample.
@@ -6,25 +6,28 @@ such as rows of values, get the keys of the sample.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import orjson
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.column_values import spell_id
-from ensemble_runtime.tables.json_values import BASE64_KEY, load_json_exactly
+from ensemble_runtime.tables.json_values import BASE64_KEY
 
 EXPECTED_BODY = (
     'instances: expected {"instances": [ROW, ...]}, or else exactly one of `inputs`, `dataframe_records` and '
     "`dataframe_split`"
 )
-TENSOR_RESULTS_PARAMETER = "tensor_results"
-"""Requests a V2 response, whose tensors keep dtypes, NaN and infinity. If they cannot hold a result, it is JSON."""
 _ROW_KEYS = frozenset(("instances", "inputs", "dataframe_records", "dataframe_split"))
 _MAX_CONTAINERS = 2**20
 _MAX_VALUES = 2**23
 """Python objects take up to thirty times the memory of their JSON."""
+_DIGITS_AND_DELIMITERS = bytes.maketrans(b"123456789 \t\r\n,[-", b"000000000:::::::")
+_LONG_INTEGER = b":" + 19 * b"0"
+"""The start of a number with 19 digits, after that translation. A regular expression is far slower."""
 
 Record = dict[str, Any]
 
@@ -89,6 +92,31 @@ class RequestReader:
             else:
                 records.append(_name_values(f"{key}[{index}]", row, self._keys))
         return records
+
+
+def load_json_text(text: bytes | bytearray | memoryview) -> Any:
+    """Parse JSON, accepting the literals NaN and Infinity that Python's `json` and many clients write.
+
+    Raises:
+        orjson.JSONDecodeError: It is invalid.
+    """
+    try:
+        return orjson.loads(text)
+    except orjson.JSONDecodeError as error:
+        copy = bytes(text)
+        if b"NaN" in copy or b"Infinity" in copy or "infinity" in error.msg:
+            with suppress(ValueError, RecursionError):
+                return json.loads(copy)
+        raise
+
+
+def load_json_exactly(text: bytes) -> Any:
+    """Like `load_json_text`, but keep the integers beyond 64 bits, which orjson rounds."""
+    value = load_json_text(text)
+    if _LONG_INTEGER in text.translate(_DIGITS_AND_DELIMITERS):
+        with suppress(RecursionError, ValueError):
+            return json.loads(text)
+    return value
 
 
 def _load_document(body: bytes) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from ensemble_runtime.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.row_ids import ROW_IDS_PARAMETER
 from ensemble_runtime.tables.column_values import spell_id
-from ensemble_runtime.tables.sent_requests import TENSOR_RESULTS_PARAMETER
+from ensemble_runtime.tables.sent_records import TENSOR_RESULTS_PARAMETER
 
 _PARAMETERS_KEY = b'"parameters"'
 _RESULTS_KEY = "predictions"

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.gateway.protocol.json_pieces import MAX_SPLIT_BYTES, ArraySplitter, Piece
-from ensemble_runtime.tables.json_values import load_json_exactly, load_json_text
+from ensemble_runtime.tables.sent_requests import load_json_exactly, load_json_text
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 CHUNK_BYTES = 65_536
