@@ -34,7 +34,7 @@ class RecordParser(ItemParser):
         if body_format is BodyFormat.EXPLAIN:
             return super().parse_v1(raw, body_format)
         body = bytes(raw)
-        request = InferRequest(1, (), v1_key=_RESULTS_KEY, body=body)
+        request = InferRequest(1, (), body=body)
         parameters = None
         request_id = None
         if self._needs_ids or _PARAMETERS_KEY in body:
@@ -49,6 +49,7 @@ class RecordParser(ItemParser):
         is_mlflow = body_format is BodyFormat.MLFLOW
         if parameters is None:
             request.outputs, request.options = self._mlflow_choices if is_mlflow else self._default_choices
+            request.v1_key = _RESULTS_KEY
         elif isinstance(parameters, dict) and parameters.get(TENSOR_RESULTS_PARAMETER) is True:
             request = self._add_parameters(request, {"parameters": parameters})
         elif is_mlflow:
