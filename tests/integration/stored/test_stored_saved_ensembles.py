@@ -100,7 +100,7 @@ def test_transforms_are_profiled_on_a_stored_record(tmp_path: Path) -> None:
     spec = read_manifest(open_folder("records", tmp_path).folder / "ensemble.yaml").ensemble.spec
     request = TransformProfileRequest.model_validate_json(json.dumps(build_profile_request(spec)))
 
-    first, *_ = _read_stored_requests(request, tmp_path / "cache")
+    (first, *_), _ = _read_stored_requests(request, tmp_path / "cache")
 
     with np.load(SAVED / "records" / "results.npz") as stored:
         np.testing.assert_array_equal(first.inputs["numbers"], stored["0/inputs/numbers"])
