@@ -111,7 +111,7 @@ class Ensemble:
         if unknown_categories:
             warnings.warn(unknown_categories, stacklevel=2)
         outputs = response.outputs
-        labels, nan_rows = mask_nan_labels(outputs, model.outputs)
+        labels, nan_rows = mask_nan_labels(outputs, model)
         if len(nan_rows):
             warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
         parsed = {name: to_object_array(list_rows(values)) for name, values in outputs.items() if holds_json(values)}

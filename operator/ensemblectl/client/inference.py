@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.tables.json_values import JsonText
 from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
@@ -572,8 +572,11 @@ def join_rows(name: str, arrays: Sequence[NDArray[Any]], *, allows_ragged: bool)
     return to_object_array(row for array in arrays for row in array)
 
 
-def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[Arrays, NDArray[Any]]:
+def mask_nan_labels(outputs: Arrays, server: ServedModel) -> tuple[Arrays, NDArray[Any]]:
     """Return the label outputs, masked in the rows whose result is NaN, and the indices of those rows."""
+    if server.record_results == "function":  # its integers and texts, such as IDs, are no labels
+        return {}, np.empty(0, np.intp)
+    specs = server.outputs
     combined = {name: x for name, x in outputs.items() if (name in specs if specs else "@" not in name)}
     is_nan = {
         name: np.isnan(x).any(axis=tuple(range(1, x.ndim))) for name, x in combined.items() if x.dtype.kind == "f"

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemblectl.client.explanations import (
     Explanations,
@@ -228,7 +227,7 @@ def _collect(
 ) -> Predictions:
     if result.parameters.get("partial"):
         warn(f"partial responses; missing members: {result.parameters.get('members_missing', 'unknown')}")
-    outputs = mask_labels_of_nan_rows(result.outputs, server.outputs, names)
+    outputs = mask_labels_of_nan_rows(result.outputs, server, names)
     return Predictions(server, outputs, names, result.parameters, errors)
 
 
@@ -273,9 +272,9 @@ def _warn_about_unknown_categories(result: InferenceResult) -> None:
         warn(warning)
 
 
-def mask_labels_of_nan_rows(outputs: Arrays, specs: Mapping[str, TensorSpec], names: Sequence[str] = ()) -> Arrays:
+def mask_labels_of_nan_rows(outputs: Arrays, server: ServedModel, names: Sequence[str] = ()) -> Arrays:
     """Warn about the rows whose result is NaN, and return the outputs with the labels of those rows masked."""
-    masked, rows = mask_nan_labels(outputs, specs)
+    masked, rows = mask_nan_labels(outputs, server)
     if not len(rows):
         return outputs
     listed = format_names(names[row] if names else str(row) for row in rows.tolist())

@@ -217,7 +217,7 @@ class Pipeline(UnitStream):
         else:
             outputs = response.outputs
             result.unknown_categories += response.unknown_categories
-            labels, nan_rows = mask_nan_labels(outputs, self._model.outputs)
+            labels, nan_rows = mask_nan_labels(outputs, self._model)
             outputs = self._store_large_outputs(batch, start, {**outputs, **labels}, result)
             outputs = {**outputs, **explanations}
             result.scored.append(({name: key[rows] for name, key in batch.keys.items()}, outputs))

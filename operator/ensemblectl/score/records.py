@@ -247,7 +247,7 @@ class RecordStream(UnitStream):
             count = len(outputs)
         else:
             outputs = concatenate_columns(run)
-            labels, nan_rows = mask_nan_labels(outputs, self._model.outputs)
+            labels, nan_rows = mask_nan_labels(outputs, self._model)
             outputs |= labels
             result.nan_rows += len(nan_rows)
             count = len(next(iter(outputs.values())))

@@ -119,6 +119,15 @@ def test_function_with_side_effects_is_not_bisected(score, saved):
     assert read_bad_rows() == list(range(len(calls[0])))
 
 
+def test_nan_in_a_result_leaves_its_other_values(score):
+    orders = make_orders(10)
+    orders.loc[3, "amount"] = np.nan
+
+    score(orders)
+
+    pd.testing.assert_frame_equal(pd.read_parquet("out").drop(columns="row"), price(orders), check_dtype=False)
+
+
 def test_expensive_function_continues_on_a_server(score, monkeypatch):
     monkeypatch.setattr(scoring_records, "_DIRECT_SECONDS", 0)
     monkeypatch.setattr(scoring_records, "_CHEAP_ROW_SECONDS", 0)

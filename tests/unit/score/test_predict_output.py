@@ -76,7 +76,8 @@ def test_infinite_array_value_names_row_and_column() -> None:
 def test_nan_row_has_no_label_and_is_counted(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, labels: Any
 ) -> None:
-    save_outputs(tmp_path / name, mask_labels_of_nan_rows({"p": np.array([0.5, np.nan]), "label": labels}, {}))
+    server = ServedModel("", "model", (), 1, None)
+    save_outputs(tmp_path / name, mask_labels_of_nan_rows({"p": np.array([0.5, np.nan]), "label": labels}, server))
     assert "NaN for 1 of 2 rows" in capsys.readouterr().err
     first, second = read_rows(tmp_path / name)["label"].tolist()
     assert int(first) == int(labels[0]) and (second in (-1, "") if name == "a.npz" else second is None)
