@@ -99,6 +99,7 @@ def test_three_retrainings_go_live_and_a_wrong_sign_does_not(tmp_path: Path) -> 
             wait_for(lambda: len(versions) > 10, "the first responses")
             first_base_value = project.read_base_value()
             processes, memory = measure_server(process.pid)
+            processes += 1  # the first update starts the host that plans all further ones
 
             project.publish("2-sign", rollout=ANALYSIS)
             project.expect(
