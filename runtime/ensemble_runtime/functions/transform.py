@@ -169,6 +169,11 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
         self.reader = RecordReader(read_record_layout(self.layout, context), context.items.inputs, optional_keys or ())
 
     @property
+    def has_only_models(self) -> bool:
+        """Whether the members get columns of the record, and a rule combines them."""
+        return self.options.outputs is None and all(each.selection is not None for each in self.layout.functions)
+
+    @property
     def takes_params(self) -> bool:
         """Whether some function has the argument `params`."""
         return bool(self._functions_with_params)

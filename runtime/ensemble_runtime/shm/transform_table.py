@@ -69,6 +69,8 @@ class TransformTable:
         """In place: the counters of each member, one after the other."""
         self.shares_calls = allocator.words(count)
         """Whether the tasks of saved record functions in one message run together."""
+        self.has_only_models = allocator.words(count)
+        """Whether a record runs no function of the user, so that it may run again after a crash."""
         self.held_tasks = allocator.words(count)
         self.task_records = allocator.words(count)
         """The most such tasks that the worker should hold, and the most records in one; see `Pace`."""

@@ -4,7 +4,8 @@ A body goes to a worker unopened. If it has more records than one task should ta
 they wait here for any worker. Results come back as JSON, or as tensors for a client that needs those.
 
 A record runs at most once. The tasks that wait in a worker behind a slow record, or in one that has died, go to other
-workers. A task that has started does not, unless it shared a call, which code with side effects never does.
+workers. A task that has started does not, unless it runs only models, or shared a call, which code with side effects
+never does.
 
 Nothing stops a record whose request has ended. Its further calls of cells fail, and its worker is replaced after the
 server's timeout.
@@ -434,12 +435,14 @@ class RecordScheduler(TaskScheduler):
     def _retry_tasks(self, tasks: Sequence[Task], worker: WorkerConnection) -> None:
         started_number = self._table.started_task[worker.worker]
         started = [task for task in tasks if task.number <= started_number]
+        has_shared_call = len(started) > 1 and self._table.shares_calls[worker.worker]
+        has_only_models = self._table.has_only_models[worker.worker]
         for task in reversed(tasks):
             self._release_rows(task)
             task.row_signals.clear()
             if task not in started:
                 self._requeue(task)
-            elif len(started) > 1 and self._table.shares_calls[worker.worker]:
+            elif has_shared_call or (has_only_models and not task.job.runs_alone):
                 task.job.runs_alone = True
                 self._requeue(task)
             else:

@@ -92,6 +92,7 @@ class RecordRunner:
         )
         self._members = self._create_members(config, models)
         table.shares_calls[self._worker] = transform.shares_calls
+        table.has_only_models[self._worker] = transform.has_only_models
         table.started_task[self._worker] = 0
         self._publish_pace()
 
