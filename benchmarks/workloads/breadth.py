@@ -31,6 +31,7 @@ from threadpoolctl import threadpool_limits
 
 import ensemblectl
 from benchmarks.harness.common import Effort, Report, cores, main, progress, ratio, verdict
+from benchmarks.harness.engine_calls import require_engine_calls
 from benchmarks.harness.load import FailedRequestsError, Load, Target, wrk
 from benchmarks.harness.memory import measure_pss
 from benchmarks.harness.peer import ONE_THREAD, install_for_all_sides, install_mosec
@@ -338,6 +339,7 @@ def measure_start(case: Case, mosec: Running, seconds: float, starts: Starts) ->
         wait_until_tuned(f"http://127.0.0.1:{port}")
         require_library_results(case, ours.requests)  # other engines may serve by now
         starts.tuned.append(measure_tuned(ours, mosec, seconds))
+        require_engine_calls(f"http://127.0.0.1:{port}", case.manifest)
 
 
 def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Starts]:

@@ -133,10 +133,12 @@ def allow_rounding(value: Any) -> Any:
     return pytest.approx(value, rel=1e-4, abs=1e-5) if isinstance(value, float) else value
 
 
-def sum_metric(url: str, name: str) -> float:
+def sum_metric(url: str, name: str, **labels: str) -> float:
     total = 0.0
     for family in text_string_to_metric_families(requests.get(f"{url}/metrics", timeout=60).text):
-        total += sum(sample.value for sample in family.samples if sample.name == name)
+        for sample in family.samples:
+            if sample.name == name and labels.items() <= sample.labels.items():
+                total += sample.value
     return total
 
 

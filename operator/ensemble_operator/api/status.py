@@ -102,6 +102,15 @@ class PlacedMember(Schema):
     verification: Text | None = Field(
         None, description="With `spec.verification`: Verified, or Unverified if the stored outputs do not apply."
     )
+    accelerated_percent: int | None = Field(
+        None,
+        ge=0,
+        le=100,
+        description="With a saved `predict`: the model's calls that an engine or a cell has served, rounded to 10%.",
+    )
+    own_method_reason: Text | None = Field(
+        None, description="Unless `acceleratedPercent` is 100: the commonest reason for the model's own method."
+    )
 
 
 class MatrixRow(Schema):

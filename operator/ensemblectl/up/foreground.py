@@ -27,6 +27,7 @@ from ensemblectl.local.serving import (
 )
 from ensemblectl.local.unprofiled_plans import build_nominal_plan
 from ensemblectl.messages import detail, format_names, note, summarize_messages
+from ensemblectl.up.call_report import REPORT_SECONDS, CallReport
 from ensemblectl.up.startup_times import Stage, StartupTimer
 from ensemblectl.up.watching import ManifestWatcher, create_update_file
 
@@ -105,9 +106,12 @@ def serve_manifest(
         on_ready(replace(deployment, startup_seconds=timer.seconds), runtime.url)
         is_ready.set()
         startup.close()
+        calls = CallReport(runtime)
+        cleanup.callback(calls.show)
         if watcher is not None:
             watcher.run(runtime)
-        runtime.wait()
+        while not runtime.wait(REPORT_SECONDS):
+            calls.show_if_changed()
 
 
 def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool) -> None:

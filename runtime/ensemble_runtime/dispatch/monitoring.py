@@ -11,6 +11,7 @@ import numpy as np
 from ensemble_runtime.combine.disagreement import predicted_classes
 from ensemble_runtime.compare.subsets import MAX_VALUES, spread_positions
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config.call_outcomes import NOT_OFFERED, UNFIT, CallOutcome
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.leases import Array, RowLease
@@ -26,7 +27,7 @@ from ensemble_runtime.dispatch.port import (
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE, READY, ROW_COUNT, STATE_NAMES, TIMED
 from ensemble_runtime.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
-from ensemble_runtime.shm.transform_table import CONVERSION, MEMBER_COUNTERS, format_transform_role
+from ensemble_runtime.shm.transform_table import CALL_COUNTERS, CONVERSION, MEMBER_COUNTERS, format_transform_role
 
 _MAX_SAMPLED_ROWS = 64
 """Maximum rows compared per sampled request; more would delay other requests."""
@@ -79,7 +80,21 @@ class HealthReader:
             live=not reasons or not self._is_crash_looping(unserved),
             unknown_categories=arena.gateway_tables.unknown_categories.read_totals(),
             transform_workers=tuple(map(self._read_transform_worker, self._list_serving_workers())),
+            calls=self._read_calls(),
         )
+
+    def _sum_call_counters(self, workers: slice) -> Array:
+        """Return the calls of some workers, as (members, outcomes)."""
+        counters = np.array(self._arena.transforms.call_counters[workers], np.int64)
+        total: Array = counters.reshape(-1, len(self._names), CALL_COUNTERS).sum(axis=0)
+        return total
+
+    def _read_calls(self) -> dict[str, dict[str, int]]:
+        counters = self._sum_call_counters(slice(None))
+        calls: dict[str, dict[str, int]] = {}
+        for member, outcome in np.argwhere(counters).tolist():
+            calls.setdefault(self._names[member], {})[CallOutcome(outcome).label] = int(counters[member, outcome])
+        return calls
 
     def _explain_missing_members(self, cells: Sequence[CellStatus], unserved: Sequence[str]) -> list[str]:
         """Return a reason if too few members are served, or if the server is still starting some."""
@@ -108,6 +123,7 @@ class HealthReader:
         table = self._arena.transforms
         position = worker % table.count
         both_sets = slice(position, None, table.count)
+        calls = self._sum_call_counters(both_sets).sum(axis=0).tolist()
         return TransformWorkerStatus(
             name=format_transform_role(position),
             ready=bool(table.ready[worker]),
@@ -117,8 +133,8 @@ class HealthReader:
             rows=sum(table.rows[both_sets]),
             busy_seconds=sum(table.cpu_nanoseconds[both_sets]) / 1e9,
             errors=sum(table.errors[both_sets]),
-            original_calls=sum(table.original_calls[both_sets]),
-            own_calls=sum(table.own_calls[both_sets]),
+            original_calls=sum(table.original_calls[both_sets]) + sum(calls[outcome] for outcome in UNFIT),
+            own_calls=sum(calls[outcome] for outcome in NOT_OFFERED),
             merging_stopped=bool(table.has_stopped_merging[table.find_set(worker)]),
         )
 

@@ -266,7 +266,7 @@ class TransformWorkerStatus:
     original_calls: int = 0
     """Calls of saved functions that did not fit their member, and ran on the original model."""
     own_calls: int = 0
-    """In place: calls for which the model's own method was chosen, because no engine is faster or valid."""
+    """Calls for which the model's own method was chosen, because no engine is faster or valid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +296,8 @@ class Health:
     unknown_categories: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """Rows of answered requests that had an unknown category, by member and column."""
     transform_workers: tuple[TransformWorkerStatus, ...] = ()
+    calls: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """With `predict`: the calls of each member, by the label of each `CallOutcome` that has occurred."""
 
 
 L = TypeVar("L", bound=Lease)

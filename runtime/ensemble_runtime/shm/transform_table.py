@@ -9,6 +9,7 @@ from __future__ import annotations
 import mmap
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
@@ -17,6 +18,7 @@ CONVERSION = "conversion"
 """The engine that is reported as demoted, if the calls of a member have returned to the model's own method."""
 MEMBER_COUNTERS = 4
 """Batches, rows, nanoseconds and errors, as for a cell."""
+CALL_COUNTERS = len(CallOutcome)
 
 _ERROR_BYTES = 1024
 _WORKER_BYTES = 4096
@@ -32,7 +34,7 @@ class TransformTable:
         count = len(self.workers)
         self._gateways = config.serving.gateway_count
         members = len(config.members)
-        member_bytes = WORKER_SETS * (CACHE_BYTES + _WORKER_BYTES) + count * MEMBER_COUNTERS * 8
+        member_bytes = WORKER_SETS * (CACHE_BYTES + _WORKER_BYTES) + count * (MEMBER_COUNTERS + CALL_COUNTERS) * 8
         size = (count + 2) * _WORKER_BYTES + members * member_bytes
         allocator = BumpAllocator(mmap.mmap(-1, size))
         # The supervisor.
@@ -64,7 +66,8 @@ class TransformTable:
         self.cpu_nanoseconds = allocator.words(count)
         self.errors = allocator.words(count)
         self.original_calls = allocator.words(count)
-        self.own_calls = allocator.words(count)
+        self.call_counters = [allocator.words(members * CALL_COUNTERS) for _ in range(count)]
+        """With `predict`: the calls with each `CallOutcome`, for one member after the other."""
         self.member_counters = [allocator.words(members * MEMBER_COUNTERS) for _ in range(count)]
         """In place: the counters of each member, one after the other."""
         self.shares_calls = allocator.words(count)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import orjson
 
+from ensemble_runtime.config.call_outcomes import UNFIT, CallOutcome
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors, Transform, TransformError
@@ -106,6 +107,8 @@ class CallSample(NamedTuple):
     expected: Sequence[Array] = ()
     """The arrays of the own method's output."""
     actual: Sequence[Array] = ()
+    obstacle: CallOutcome | None = None
+    """Why the call did not fit the member."""
 
 
 class Members(ABC):
@@ -113,6 +116,8 @@ class Members(ABC):
 
     runs_side_by_side = True
     """Whether a call of several members takes no longer than one of the slowest."""
+    served = CallOutcome.CELL
+    """The outcome of a call that a member has served."""
     position = 0
     """That of the running record among those that run together."""
     read_clock: Callable[[], float] = staticmethod(time.perf_counter)
@@ -130,7 +135,7 @@ class Members(ABC):
         return outputs
 
     def choose_place(self, member: str, size: int) -> Place:
-        """Return where a call of `predict` runs, given the size class of its arguments."""
+        """Return where a call of `predict` runs, given the size class of its arguments. Count it for `OWN_METHOD`."""
         return Place.MEMBER
 
     def record_sample(self, sample: CallSample) -> bool:
@@ -139,6 +144,11 @@ class Members(ABC):
 
     def switch_off(self, member: str, reason: str) -> None:  # noqa: B027  # only a server has further calls
         """Keep all further calls from a member."""
+
+    def count_call(self, member: str, outcome: CallOutcome) -> None:
+        """Count a call of `predict` that `choose_place` has offered to a member."""
+        if outcome in UNFIT:
+            self.count_original_call()
 
     def count_original_call(self) -> None:  # noqa: B027
         """Count a call that did not fit its member."""

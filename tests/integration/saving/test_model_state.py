@@ -1,5 +1,6 @@
 """Concurrent clients get the results of plain Python from functions that change their models or keep state."""
 
+import re
 import time
 from random import Random
 from types import SimpleNamespace
@@ -11,8 +12,10 @@ from torch import nn
 import ensemblectl
 from support.saving import allow_rounding, predict_concurrently, serve, sum_metric, wait_for_engines
 from support.seeds import read_seed
+from support.selection import ROOT
 
 BATCHES = "ensemble_inference_exec_count_total"
+CALLS = "ensemble_model_calls_total"
 DEMOTED = "ensemble_cell_engine_demoted"
 WIDTH = 4
 SCRATCH = {}
@@ -135,6 +138,10 @@ def test_random_stateful_functions_equal_plain_python(tmp_path, objective):
         served = predict_concurrently(url, records)
         assert sum_metric(url, BATCHES) > 50
         assert sum_metric(url, DEMOTED) == 0
+        assert sum_metric(url, CALLS, member="plain", path="cell" if objective else "engine") > 50
+        assert sum_metric(url, CALLS, member="plain", path="own_method", reason="model_changed") > 0
+        assert sum_metric(url, CALLS, member="plain") == sum(record["steps"].count("plain") for record in records)
+    assert re.search(r"plain.*: \d+% of the calls were accelerated", report.manifest.with_suffix(".log").read_text())
     assert served == allow_rounding(list(map(interpreter.predict, records)))
 
 
@@ -146,7 +153,10 @@ class Clipping(nn.Linear):
         return scores.clamp(-1, 1) if is_outlier else scores
 
 
-def test_engine_that_differs_on_live_calls_is_switched_off(tmp_path):
+def test_engine_that_differs_on_live_calls_is_switched_off(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT)
+    from benchmarks.harness.engine_calls import require_engine_calls
+
     torch.manual_seed(0)
     model = Clipping(1, 1).eval()
 
@@ -163,4 +173,7 @@ def test_engine_that_differs_on_live_calls_is_switched_off(tmp_path):
         wait_for_engines(url)
         assert predict_concurrently(url, records) == allow_rounding(list(map(predict, records)))
         assert sum_metric(url, DEMOTED) > 0
+        assert sum_metric(url, CALLS, reason="switched_off") > 0
+        with pytest.raises(RuntimeError, match="has served no call"):
+            require_engine_calls(url, report.manifest)
     assert "own method" in report.manifest.with_suffix(".log").read_text()

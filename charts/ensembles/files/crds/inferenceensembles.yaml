@@ -3559,6 +3559,16 @@ spec:
                             description: 'With `spec.verification`: Verified, or Unverified if the stored outputs do not apply.'
                             maxLength: 1024
                             type: string
+                          acceleratedPercent:
+                            description: 'With a saved `predict`: the model''s calls that an engine or a cell has served,
+                              rounded to 10%.'
+                            maximum: 100
+                            minimum: 0
+                            type: integer
+                          ownMethodReason:
+                            description: 'Unless `acceleratedPercent` is 100: the commonest reason for the model''s own method.'
+                            maxLength: 1024
+                            type: string
                         required:
                         - member
                         - batchSize

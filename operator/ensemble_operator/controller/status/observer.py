@@ -28,6 +28,7 @@ from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
+from ensemble_runtime.config.call_outcomes import Calls, find_main_reason, measure_accelerated_share
 from ensemble_runtime.config.shared_decisions import select_valid_decisions
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.config.verification import VerificationState
@@ -201,7 +202,7 @@ class PodObserver:
                 uuids = before.uuids
             model = pod.labels.get(labels.ENSEMBLE, "")
             stats = await fetch_pod_json(session, f"{root}/models/{model}/stats")
-            engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
+            engines = _read_cells(stats)
             decisions = _read_decisions(stats)
             mismatch = _read_version_mismatch(stats)
             has_stopped_merging = _has_stopped_merging(stats)
@@ -312,6 +313,29 @@ def _read_version_mismatch(stats: dict[str, Any]) -> str:
 def _has_stopped_merging(stats: dict[str, Any]) -> bool:
     workers = [worker for model in stats["model_stats"] for worker in model.get("transform_workers", ())]
     return any(worker.get("merging_stopped") for worker in workers)
+
+
+def _read_cells(stats: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the fields of the status for each cell, by ``MEMBER@DEVICE``."""
+    cells = {}
+    for model in stats["model_stats"]:
+        for cell in model.get("cells", ()):
+            member = cell["name"].partition("@")[0]
+            cells[cell["name"]] = _read_engines(cell) | _summarize_calls(model.get("calls", {}).get(member, {}))
+    return cells
+
+
+def _summarize_calls(calls: Calls) -> dict[str, Any]:
+    """The share is rounded, because each change causes a status write."""
+    if not calls:
+        return {}
+    percent = 10 * round(10 * measure_accelerated_share(calls))
+    if not 0 <= percent <= 100:
+        raise ValueError("got a negative number of calls")
+    reason = find_main_reason(calls)
+    if percent == 100 or reason is None:
+        return {"acceleratedPercent": percent}
+    return {"acceleratedPercent": percent, "ownMethodReason": reason[:_MAX_NAME_LENGTH]}
 
 
 def _read_engines(cell: dict[str, Any]) -> dict[str, Any]:

@@ -133,4 +133,7 @@ def _matrix_row(row: Mapping[str, Any]) -> list[str]:
 def _describe_cell(cell: Mapping[str, Any]) -> list[str]:
     demoted = [f"demoted {name}" for name in cell.get("demotedEngines") or ()]
     verification = [cell["verification"].lower()] if cell.get("verification") else []
-    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted, *verification]
+    calls = [f"{cell['acceleratedPercent']}% of calls"] if "acceleratedPercent" in cell else []
+    if "ownMethodReason" in cell:
+        calls.append(f"own method: {cell['ownMethodReason']}")
+    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted, *verification, *calls]

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.functions.predict.methods import Method, route_method
 from ensemble_runtime.functions.predict.routes import Route
@@ -21,7 +22,6 @@ from ensemble_runtime.transforms.records import CallSample, MemberCall, Members,
 
 _MAX_SHARED_CALLS = 256
 """A loop over folds may be around one over flips or windows, whose outputs then wait for the next fold."""
-_UNFIT: Any = object()
 
 Arguments = tuple[Any, ...]
 Keywords = dict[str, Any]
@@ -110,47 +110,67 @@ class Router:
         if member in record.replaced:
             return self._call_replacement(record, route, args, kwargs)
 
-        size = _measure_size(args, kwargs)
-        place = record.members.choose_place(member, size)
+        members = record.members
+        place = members.choose_place(member, _measure_size(args, kwargs))
         if place is Place.OWN_METHOD:
             return own(*args, **kwargs)
+        if place is Place.BOTH:
+            return self._sample_call(record, route, state, own, args, kwargs)
 
-        started = record.members.read_clock()
-        is_unchanged = state.is_unchanged()
-        output = self._call_member(record, route, args, kwargs) if is_unchanged else _UNFIT
-        if place is Place.MEMBER and output is not _UNFIT:
+        output = self._call_member(record, route, args, kwargs) if state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        if type(output) is not CallOutcome:
+            members.count_call(member, members.served)
             return output
-
-        switched = record.members.read_clock()
+        members.count_call(member, output)
         expected = own(*args, **kwargs)
-        own_seconds = record.members.read_clock() - switched
-        if is_unchanged and state.has_kept_state():
-            record.members.switch_off(member, "that method leaves state behind")
+        _switch_off_if_stateful(members, member, state, output)
+        return expected
+
+    def _sample_call(
+        self, record: RecordCalls, route: Route, state: ModelState, own: Method, args: Arguments, kwargs: Keywords
+    ) -> Any:
+        """Run a call on the member and on the own method, and compare their outputs and their times."""
+        members = record.members
+        member = route.member.member
+        size = _measure_size(args, kwargs)
+        started = members.read_clock()
+        output = self._call_member(record, route, args, kwargs) if state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        obstacle = output if type(output) is CallOutcome else None
+        members.count_call(member, obstacle or CallOutcome.SAMPLE)
+
+        switched = members.read_clock()
+        try:
+            expected = own(*args, **kwargs)
+        except Exception:
+            if obstacle is None:
+                members.switch_off(member, "that method has raised an exception where the member has not")
+            raise
+        own_seconds = members.read_clock() - switched
+        if _switch_off_if_stateful(members, member, state, obstacle):
             return expected
-        if output is _UNFIT:
-            record.members.count_original_call()
-            if place is Place.BOTH:
-                record.members.record_sample(CallSample(member, size, own_seconds))
+        if obstacle is not None:
+            members.record_sample(CallSample(member, size, own_seconds, obstacle=obstacle))
             return expected
 
         arrays = _list_arrays(expected), _list_arrays(output)
         sample = CallSample(member, size, own_seconds, switched - started, *arrays)
-        return output if record.members.record_sample(sample) else expected
+        return output if members.record_sample(sample) else expected
 
     def _call_replacement(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
         output = self._call_member(record, route, args, kwargs)
-        if output is _UNFIT:
+        if type(output) is CallOutcome:
             raise ReplacedModelError(
                 f"a call needs the original model '{route.call.model}', but its member's file has been replaced; save "
                 "the ensemble again"
             )
+        record.members.count_call(route.member.member, record.members.served)
         return output
 
     def _call_member(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
-        """Return the member's output, or `_UNFIT`."""
+        """Return the member's output, or else the `CallOutcome` that says why it has none."""
         rows = route.encode(args, kwargs)
         if rows is None:
-            return _UNFIT
+            return CallOutcome.ARGUMENTS
         with self._lock:
             self._computing_thread = threading.get_ident()
             try:
@@ -158,11 +178,11 @@ class Router:
             finally:
                 self._computing_thread = None
         if format_member_output(route.member.output.tensors[0], route.member.member) not in outputs:
-            return _UNFIT
+            return CallOutcome.FAILED
         try:
             return route.codec.decode_output(route.member, outputs)
         except TypeError:  # a serialized output may have a class that the sample lacks
-            return _UNFIT
+            return CallOutcome.FAILED
 
     def _take_outputs(self, record: RecordCalls, route: Route, rows: Tensors) -> Tensors:
         """Cells run side by side, so all that usually get these arguments start now, and their outputs are kept."""
@@ -183,6 +203,14 @@ class Router:
         if not shared.unread:
             record.shared.remove(shared)
         return shared.outputs
+
+
+def _switch_off_if_stateful(members: Members, member: str, state: ModelState, obstacle: CallOutcome | None) -> bool:
+    """Return whether the own method, which has just run, has left state behind in an unchanged model."""
+    is_stateful = obstacle is not CallOutcome.MODEL_CHANGED and state.has_kept_state()
+    if is_stateful:
+        members.switch_off(member, "that method leaves state behind")
+    return is_stateful
 
 
 def _measure_size(args: Arguments, kwargs: Keywords) -> int:

@@ -193,6 +193,8 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
     }
     if health.transform_workers:
         ensemble["transform_workers"] = [asdict(worker) for worker in health.transform_workers]
+    if health.calls:
+        ensemble["calls"] = health.calls
     if (cascade := health.cascade) is not None:
         stages = zip(cascade.stages, cascade.reached, strict=True)
         ensemble["stages"] = [{"members": members, "inference_count": rows} for members, rows in stages]

@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from ensemble_runtime.config.call_outcomes import ACCELERATED, Calls
 from ensemble_runtime.dispatch.port import (
     CascadeStatus,
     CellStatus,
@@ -86,6 +87,7 @@ class EnsembleCollector(Collector):
             yield from _collect_remotes(health.remotes)
         if health.transform_workers:
             yield from _collect_transform_workers(health.transform_workers)
+            yield _collect_calls(health.calls)
         yield from _collect_processes(health)
         if self._clients:
             yield from _collect_clients(self._clients)
@@ -200,6 +202,15 @@ def _collect_transform_workers(workers: Collection[TransformWorkerStatus]) -> It
     yield _gauge("ensemble_transform_ready", "Whether the transform worker is ready.", ready, "worker")
     stopped = {worker.name: float(worker.merging_stopped) for worker in workers}
     yield _gauge("ensemble_transform_merging_stopped", "Whether it must run each request alone.", stopped, "worker")
+
+
+def _collect_calls(calls: Mapping[str, Calls]) -> Metric:
+    counts = {}
+    for member, outcomes in calls.items():
+        for outcome, count in outcomes.items():
+            path, reason = (outcome, "") if outcome in ACCELERATED else ("own_method", outcome)
+            counts[member, path, reason] = count
+    return _counter("ensemble_model_calls", "Calls of a model within `predict`.", counts, "member", "path", "reason")
 
 
 def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:

@@ -7,6 +7,7 @@ from functools import partial
 
 import numpy as np
 
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.shm.transform_channel import (
     CallEnded,
@@ -76,7 +77,7 @@ class CellMembers(GuardedMembers):
     def choose_place(self, member: str, size: int) -> Place:
         """A record repeats at most one call, because the own method may be far slower than a GPU."""
         if self._guards.is_switched_off(member):
-            return Place.OWN_METHOD
+            return self._choose_own_method(member, CallOutcome.SWITCHED_OFF)
         if member not in self._calls_until_sample:
             return Place.MEMBER
         self._calls_until_sample[member] -= 1

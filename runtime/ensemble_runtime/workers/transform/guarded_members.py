@@ -8,11 +8,12 @@ from collections.abc import Sequence
 
 from ensemble_runtime.compare.tolerances import INT8
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.shm.transform_table import CONVERSION, TransformTable
-from ensemble_runtime.transforms.records import CallSample, Members
+from ensemble_runtime.transforms.records import CallSample, Members, Place
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 logger = logging.getLogger(__name__)
@@ -60,6 +61,7 @@ class GuardedMembers(Members):
     def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
         self._guards = guards
         self._session = session
+        self._call_counters = session.view_call_counters()
 
     def begin(self) -> None:
         """Serve the calls of further records."""
@@ -71,6 +73,14 @@ class GuardedMembers(Members):
     def switch_off(self, member: str, reason: str) -> None:
         """See `Members.switch_off`."""
         self._guards.switch_off(member, reason)
+
+    def count_call(self, member: str, outcome: CallOutcome) -> None:
+        """See `Members.count_call`."""
+        self._call_counters[member][outcome] += 1
+
+    def _choose_own_method(self, member: str, reason: CallOutcome) -> Place:
+        self.count_call(member, reason)
+        return Place.OWN_METHOD
 
     def count_original_call(self) -> None:
         """See `Members.count_original_call`."""

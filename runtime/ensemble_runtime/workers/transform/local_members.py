@@ -13,6 +13,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.functions.member import concatenate
@@ -23,6 +24,7 @@ from ensemble_runtime.transforms.records import CallSample, MemberCall, Place
 from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, MemberGuards
 from ensemble_runtime.workers.transform.local_rule import LocalRule
 from ensemble_runtime.workers.transform.place_selection import PlaceSelection
+from ensemble_runtime.workers.transform.program import has_engines
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 
@@ -39,6 +41,7 @@ class LocalMembers(GuardedMembers):
     """The members that a worker has loaded. With `predict`, any other runs on its model's own method."""
 
     runs_side_by_side = False
+    served = CallOutcome.ENGINE
     read_clock = staticmethod(time.process_time)  # other processes share the core
 
     def __init__(
@@ -48,9 +51,13 @@ class LocalMembers(GuardedMembers):
         options = find_functions_options(config)
         self._has_own_methods = options is not None and options.predict
         self._members = {}
+        self._absences = {}
+        """Why each other member is not loaded."""
         for index, member in enumerate(config.members):
             if member.name in models:
                 self._members[member.name] = _describe_member(config, index, models[member.name])
+            else:
+                self._absences[member.name] = CallOutcome.LOADING if has_engines(member) else CallOutcome.NO_ENGINE
         self._blanks = [np.zeros(tuple(map(abs, spec.shape)), spec.numpy) for spec in config.inputs]
         """For each input, a row for the members that do not read it."""
         self._input_names = [spec.name for spec in config.inputs]
@@ -69,16 +76,19 @@ class LocalMembers(GuardedMembers):
 
     def choose_place(self, member: str, size: int) -> Place:
         """See `Members.choose_place`."""
-        is_available = member in self._members and not self._guards.is_switched_off(member)
-        place = self._selections[member, size].choose() if is_available else Place.OWN_METHOD
-        if place is Place.OWN_METHOD:
-            self._session.count_own_call()
-        return place
+        if member in self._absences:
+            return self._choose_own_method(member, self._absences[member])
+        if self._guards.is_switched_off(member):
+            return self._choose_own_method(member, CallOutcome.SWITCHED_OFF)
+        selection = self._selections[member, size]
+        place = selection.choose()
+        return self._choose_own_method(member, selection.reason) if place is Place.OWN_METHOD else place
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""
         selection = self._selections[sample.member, sample.size]
         selection.record(sample.own_seconds, sample.member_seconds)
+        selection.reason = sample.obstacle or CallOutcome.SLOWER
         if sample.member_seconds is not None:
             self._session.publish_call_times(self._members[sample.member].index, *selection.get_seconds())
         return super().record_sample(sample)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.transforms.records import Place
 
 _TRIALS = 3
@@ -27,6 +28,8 @@ class PlaceSelection:
         self._member_seconds: deque[float] = deque(maxlen=_TRIALS)
         self._faster = Place.OWN_METHOD
         self._calls_until_sample = 0
+        self.reason = CallOutcome.SLOWER
+        """Why the own method is chosen, if it is: the latest sample was slower on the member, or did not fit it."""
 
     def choose(self) -> Place:
         """Return the place of the next call."""

@@ -101,7 +101,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     names = _select_members(program)
     if program.is_provisional:
         for member in config.members:
-            if member.name not in names and _has_engines(member):
+            if member.name not in names and has_engines(member):
                 view.tuning_caches[cells[member.name]].mark_postponed()
     if not names:
         return program
@@ -135,12 +135,13 @@ def _select_members(program: Program) -> list[str]:
     replaced = function.find_replaced_members(config)
     names = []
     for member in config.members:
-        may_be_faster = _has_engines(member) and not program.is_provisional
+        may_be_faster = has_engines(member) and not program.is_provisional
         if may_be_faster or member.name in replaced:
             names.append(member.name)
     return names
 
 
-def _has_engines(member: Member) -> bool:
+def has_engines(member: Member) -> bool:
+    """Return whether a member may be faster in place than its model's own method."""
     is_disabled = member.engines is not None and "*" in (member.engines.disable or ())
     return member.model.format != ModelFormat.PYTHON and not is_disabled

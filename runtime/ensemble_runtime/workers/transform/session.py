@@ -31,7 +31,7 @@ from ensemble_runtime.shm.transform_channel import (
     Shapes,
     encode_frame,
 )
-from ensemble_runtime.shm.transform_table import MEMBER_COUNTERS
+from ensemble_runtime.shm.transform_table import CALL_COUNTERS, MEMBER_COUNTERS
 from ensemble_runtime.transforms.base import Array, InvalidItemError, ItemTooLargeError, Tensors, TransformError
 from ensemble_runtime.transforms.records import HttpStatusError
 
@@ -171,9 +171,12 @@ class WorkerSession:
         """Count a call that has run on an original model."""
         self._increment(self._table.original_calls, 1)
 
-    def count_own_call(self) -> None:
-        """Count a call for which the model's own method was chosen."""
-        self._table.own_calls[self.worker] += 1
+    def view_call_counters(self) -> dict[str, memoryview]:
+        """Return the writable counters of each member's calls, by `CallOutcome`."""
+        counters = self._table.call_counters[self.worker]
+        starts = range(0, len(counters), CALL_COUNTERS)
+        views = [counters[start : start + CALL_COUNTERS] for start in starts]
+        return dict(zip(self._members, views, strict=True))
 
     def publish_call_times(self, member: int, own_seconds: float, member_seconds: float) -> None:
         """Publish the times of a call that has run both on the model's own method and on its member."""

@@ -122,6 +122,28 @@ def test_engines_are_published(role):
     assert published == [{("one", "a@gpu0"): {"engines": ["reference"], "demotedEngines": ["onnx.stream.eager"]}}]
 
 
+@pytest.mark.parametrize(
+    ("calls", "fields"),
+    [
+        ({"engine": 990, "sample": 10}, {"acceleratedPercent": 100}),
+        ({"cell": 68, "sample": 2, "domain": 30}, {"acceleratedPercent": 70, "ownMethodReason": "domain"}),
+    ],
+)
+def test_share_of_accelerated_calls_is_published_for_each_cell(calls, fields):
+    published = []
+
+    async def scenario():
+        cache = ObjectCache()
+        cache.observe(PODS, pod("one"))
+        async with Runtime() as runtime:
+            runtime.more = {"cells": [{"name": "a@cpu0"}, {"name": "b@cpu0"}], "calls": {"a": calls}}
+            observer = PodObserver(cache, lambda _, seen: published.append(seen.engines), runtime.port)
+            await poll(observer, 1, lambda: asyncio.sleep(0))
+
+    asyncio.run(scenario())
+    assert published == [{("one", "a@cpu0"): fields}]
+
+
 def test_version_mismatches_are_published_once_and_truncated():
     published = []
 
