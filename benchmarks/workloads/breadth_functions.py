@@ -243,13 +243,19 @@ def train_repeated_calls(calls: int) -> Trained:
     return Trained(UnchangedFunction({}, function), records[:SAMPLE_RECORDS], records[SAMPLE_RECORDS:])
 
 
-def _describe_repeated_calls(calls: int) -> FunctionWorkload:
-    description = f"a function without members that calls a ridge regression {calls:,} times"
-    return FunctionWorkload(f"predict-calls-{calls}", description, partial(train_repeated_calls, calls), min_ratio=0.95)
+def _describe_repeated_calls(calls: int, connections: int = FunctionWorkload.connections) -> FunctionWorkload:
+    return FunctionWorkload(
+        f"predict-calls-{calls}",
+        f"a function without members that calls a ridge regression {calls:,} times, with {connections} connections",
+        partial(train_repeated_calls, calls),
+        min_ratio=0.95,
+        connections=connections,
+    )
 
 
 FUNCTION_WORKLOADS = (
-    *map(_describe_repeated_calls, (2, 20, 200, 2000)),
+    *map(_describe_repeated_calls, (2, 20, 200)),
+    _describe_repeated_calls(2000, connections=8),  # a larger batch of mosec outlasts the trial of its configuration
     FunctionWorkload(
         "record-frame",
         "a function that makes a one-row DataFrame for three boosters, with a label and a text in the result",
@@ -269,8 +275,8 @@ FUNCTION_WORKLOADS = (
         min_ratio=0.8,
     ),
     FunctionWorkload("predict-blend", "a method that blends three boosters", train_blend_class, min_ratio=1.5),
-    FunctionWorkload("predict-whole", "that method, saved without members", train_whole_function, min_ratio=0.9),
+    FunctionWorkload("predict-whole", "that method, saved without members", train_whole_function, min_ratio=0.95),
     FunctionWorkload("record-pyod-4", "four PyOD detectors", partial(train_detectors, 4), min_ratio=0.9),
     FunctionWorkload("record-pyod-20", "twenty PyOD detectors", partial(train_detectors, 20), min_ratio=0.9),
-    FunctionWorkload("record-eager", "three tiny torch modules that run eagerly", create_eager_networks, min_ratio=0.5),
+    FunctionWorkload("record-eager", "three tiny torch modules that run eagerly", create_eager_networks, min_ratio=0.8),
 )
