@@ -90,8 +90,8 @@ class RecordSettings(NamedTuple):
     """Those of the members in the request's version, for a rule that runs in place."""
 
 
-RecordSource = bytes | list[bytes | Tensors] | None
-"""A body, or for each record the result of `pack_record` or its inputs."""
+RecordSource = bytes | list[bytes | Tensors] | dict[str, Array] | None
+"""A body, or for each record the result of `pack_record` or its inputs, or the inputs of all with a batch axis."""
 RecordTask = tuple[int, int, RecordSource, tuple[Any, ...]]
 """Its number, the position of its first record in the request, its records, and the fields of its `RecordSettings`."""
 

@@ -184,6 +184,19 @@ class ItemLease:
         for index, data in enumerate(self._inputs):
             np.concatenate([item.inputs[index] for item in items], out=data)
 
+    def view_table(self) -> dict[str, Array] | None:
+        """Return views of the inputs with a batch axis, or None if the items have files or differ in shape."""
+        if self._item_shapes or self.file_labels or None in self._padded_shapes:
+            return None
+        return self._view_tensors()
+
+    def _view_tensors(self) -> dict[str, Array]:
+        tensors = {}
+        for spec, shape, data in zip(self._input_specs, self._padded_shapes, self._inputs, strict=True):
+            if shape is not None:
+                tensors[spec.name] = data.view(spec.numpy).reshape(self.rows, *shape)
+        return tensors
+
     def list_task_inputs(self) -> list[Tensors]:
         """Return views of the inputs: for each item, or with a batch axis for each slice of `task_items`."""
         tasks = self._split_inputs()
@@ -196,13 +209,11 @@ class ItemLease:
         return tasks
 
     def _split_inputs(self) -> list[Tensors]:
-        tensors = {}
+        tensors = self._view_tensors()
         files = {}
         for spec, shape, data in zip(self._input_specs, self._padded_shapes, self._inputs, strict=True):
             if shape is None:
                 files[spec.name] = list(_split_files(data))
-            else:
-                tensors[spec.name] = data.view(spec.numpy).reshape(self.rows, *shape)
         if self._is_batched and self.rows <= self.task_items:
             return [tensors]
         if self._is_batched:

@@ -42,9 +42,11 @@ from ensemble_runtime.shm.transform_channel import (
     Offer,
     Opened,
     RecordSettings,
+    RecordSource,
     Reply,
     Run,
 )
+from ensemble_runtime.transforms.base import slice_rows
 from ensemble_runtime.transforms.chain import count_rows
 
 _WATCH_SECONDS = 0.01
@@ -107,7 +109,7 @@ class RecordScheduler(TaskScheduler):
         if lease.body is None and self._is_batched and not lease.records:
             _add_slices(job)
         elif lease.body is None:
-            job.records = lease.records or lease.list_task_inputs()
+            _add_records(job)
         self.jobs[lease] = job
         self._latest_job = job
         self._queue.add(job)
@@ -189,7 +191,7 @@ class RecordScheduler(TaskScheduler):
     def _count_sharing_jobs(self, waiting: Sequence[Job], limit: int) -> int:
         collector = self._collector
         # The server's own records are not part of the clients' traffic that the collector waits for.
-        is_urgent = any(job.options.priority or job.options.is_background or job.records for job in waiting)
+        is_urgent = any(job.options.priority or job.options.is_background or job.record_count for job in waiting)
         if collector is None or is_urgent:
             idle_workers = sum(not worker.tasks for worker in self._workers)
             return min(limit, math.ceil(len(waiting) / idle_workers))
@@ -248,15 +250,15 @@ class RecordScheduler(TaskScheduler):
         self._queue.remove(job)
         if job.unstarted:
             task = job.unstarted.popleft()
-        elif job.records:
-            records = list(job.records[job.next_item : job.next_item + max_records])
-            task = Task(0, job, job.next_item, source=records, count=len(records))
-            job.next_item += len(records)
+        elif job.record_count:
+            count = min(max_records, job.record_count - job.next_item)
+            task = Task(0, job, job.next_item, source=_slice_records(job, count), count=count)
+            job.next_item += count
             job.tasks.append(task)
         else:
             task = Task(0, job, 0, source=job.lease.body)
             job.tasks.append(task)
-        if job.unstarted or job.next_item < len(job.records):
+        if job.unstarted or job.next_item < job.record_count:
             self._queue.add(job)
         return task
 
@@ -297,6 +299,7 @@ class RecordScheduler(TaskScheduler):
             return
         lease.records = opened.records
         job.records = opened.records
+        job.record_count = opened.size
         job.next_item = opened.taken
         lease.task_items = min(lease.task_items, opened.taken)  # arrays of different shapes share no batch
         task.source = list(opened.records[: opened.taken])
@@ -461,6 +464,25 @@ class RecordScheduler(TaskScheduler):
         else:
             message = "the function has crashed its worker; see the server log"
             self._end_job(task.job, Outcome(Verdict.TRANSFORM_FAILED, {}, message=message, item=item))
+
+
+def _add_records(job: Job) -> None:
+    """Take the records of a request that has no unopened body."""
+    lease = job.lease
+    job.record_count = lease.rows
+    if lease.records:
+        job.records = lease.records
+        return
+    job.table = lease.view_table()
+    if job.table is None:
+        job.records = lease.list_task_inputs()
+
+
+def _slice_records(job: Job, count: int) -> RecordSource:
+    """Return the next records of a request."""
+    if job.table is not None:
+        return dict(slice_rows(job.table, job.next_item, count))
+    return list(job.records[job.next_item : job.next_item + count])
 
 
 def _add_slices(job: Job) -> None:

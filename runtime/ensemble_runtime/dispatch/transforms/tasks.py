@@ -54,6 +54,10 @@ class Job:
     """Whether work that it shared with other requests has failed."""
     records: Sequence[bytes | Tensors] = ()
     """With saved record functions: its records, unless its body is unopened or is a single task."""
+    table: Tensors | None = None
+    """In place of `records`: their inputs with a batch axis, which cost far less to send than a mapping for each."""
+    record_count: int = 0
+    """The number of records in `records` or `table`."""
     next_item: int = 0
     """The first of `records` that has no task yet."""
     finished_items: int = 0

@@ -38,7 +38,8 @@ from ensemble_runtime.shm.transform_channel import (
 from ensemble_runtime.shm.transform_table import TransformTable
 from ensemble_runtime.tables.sent_records import pack_record, unpack_record
 from ensemble_runtime.tables.sent_requests import RequestReader
-from ensemble_runtime.transforms.base import InvalidItemError
+from ensemble_runtime.transforms.base import InvalidItemError, slice_rows
+from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import RunContext
 from ensemble_runtime.workers.transform.cell_members import CallFailedError, CellMembers, TaskDropped
 from ensemble_runtime.workers.transform.gpu import check_context
@@ -165,6 +166,11 @@ class RecordRunner:
         if number <= self._table.revoked_task[self._worker]:
             self._session.hold(Dropped(number))
             return None
+        if isinstance(source, dict):
+            count = count_rows(source)
+            layout = self._transform.layout.record
+            rows = [Items(layout, slice_rows(source, row, 1)) for row in range(count)]
+            return _OpenTask(number, first_item, rows, count)
         if isinstance(source, list):
             records = list(map(self._read_item, source))
             return _OpenTask(number, first_item, records, sum(record.count for record in records))
