@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import logging
 import os
 import pickle
@@ -25,7 +26,7 @@ _Result = TypeVar("_Result")
 _ARGUMENT = "argument.pickle"
 _OUTCOME = "outcome.pickle"
 _OUTPUT = "output.log"
-_SHOWN_LINES = 12
+_SHOWN_LINES = 60
 _MAX_NOTE_BYTES = 2**16
 _POLL_SECONDS = 0.1
 _STOP_SECONDS = 10.0
@@ -101,6 +102,7 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def _main(step: str, folder: Path, descriptor: int) -> None:
+    faulthandler.enable(all_threads=False)
     os.set_inheritable(descriptor, False)
     logger.addHandler(logging.StreamHandler(open(descriptor, "w", encoding="utf-8")))  # noqa: SIM115 - until the exit
     logger.setLevel(logging.INFO)
@@ -127,10 +129,11 @@ def _simplify(error: EnsembleError) -> EnsembleError:
 
 if __name__ == "__main__":
     exit_code = 1
+    step_folder = Path(sys.argv[2])  # the import of the project replaces `sys.argv`
     try:
-        _main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
+        _main(sys.argv[1], step_folder, int(sys.argv[3]))
         exit_code = 0
     except BaseException:
-        _log_traceback(Path(sys.argv[2]))
+        _log_traceback(step_folder)
     finally:
         os._exit(exit_code)  # the project may have left threads running

@@ -135,7 +135,8 @@ def call_as_written(target: Any, mode: CpuMode) -> CallsInMode:
 
 def has_gpu() -> bool:
     """Return whether torch can use a GPU in this process."""
-    return bool(torch.cuda.is_available() or torch.mps.is_available() or torch.xpu.is_available())
+    has_xpu = hasattr(torch, "xpu") and torch.xpu.is_available()  # torch 2.2 lacks it
+    return bool(torch.cuda.is_available() or torch.backends.mps.is_available() or has_xpu)
 
 
 def skip_compilation() -> AbstractContextManager[Any]:

@@ -5,6 +5,7 @@ Code often takes its folds or its class names from an unsorted `glob` or `os.lis
 
 from __future__ import annotations
 
+import glob
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
@@ -48,6 +49,9 @@ class ListingOrder:
         """Replace the functions of `os`, which `glob`, `pathlib` and `os.walk` call too."""
         os.listdir = self._list
         os.scandir = self._scan
+        globber = getattr(glob, "_StringGlobber", None)
+        if globber is not None and globber.scandir is _scan_folder:  # `Path.glob` of Python 3.13 has its own reference
+            globber.scandir = staticmethod(self._scan)
 
     def _find_positions(self, path: Any) -> Mapping[str, int] | None:
         if isinstance(path, int):  # a file descriptor

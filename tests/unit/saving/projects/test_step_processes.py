@@ -13,3 +13,16 @@ def test_crash_shows_its_traceback_although_the_project_has_replaced_stderr() ->
 
     with pytest.raises(CrashError, match=r"(?s)exited with 1.*loading.*KeyError: 'fold'"):
         run_step(exec, code)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("code", "shown"),
+    [
+        ("import sys; sys.argv = ['infer.py']; raise KeyError('fold')", "KeyError: 'fold'"),
+        ("import os\ndef load_fold(): os.abort()\nload_fold()", "in load_fold"),
+    ],
+)
+def test_crash_shows_its_traceback_after_the_import_and_in_compiled_code(code: str, shown: str) -> None:
+    with pytest.raises(CrashError, match=shown):
+        run_step(exec, code)

@@ -29,6 +29,16 @@ _MAX_INSPECTIONS = 512
 _MAX_ITEMS = 256
 _MAX_PATH_CHARACTERS = 1024
 _MAX_TEXTS = 200_000
+# fmt: off
+_COMPILED_LOADERS = frozenset((
+    "catboost", "faiss", "fasttext", "h5py", "lightgbm", "onnxruntime", "openvino", "pyarrow", "safetensors",
+    "sentencepiece", "tensorflow", "torch", "xgboost",
+))
+"""They open files in compiled code, and may get the path from another library, such as a store of models."""
+_LOADING_FUNCTIONS = frozenset((
+    "__init__", "Load", "LoadFromFile", "load", "load_file", "load_model", "read_index", "read_model", "read_table",
+))
+# fmt: on
 _EXECUTE_MODULE = SourceFileLoader.exec_module
 _ENVIRONMENT_READER = os.environ.__getitem__.__code__
 _ENVIRONMENT_MODULES = ("os", "collections.abc", "_collections_abc")
@@ -113,6 +123,8 @@ class AccessRecorder:
         caller = frame.f_back
         is_own = is_user_source(code.co_filename)
         if not is_own and (caller is None or not is_user_source(caller.f_code.co_filename)):
+            if code.co_name in _LOADING_FUNCTIONS and _get_package(frame) in _COMPILED_LOADERS:
+                self._add_values(frame.f_locals.values(), is_passed=True)
             return None
         place = code if is_own or caller is None else (caller.f_code, caller.f_lasti)
         self._inspections[place] += 1
@@ -120,10 +132,9 @@ class AccessRecorder:
             return None
 
         if not is_own:
-            package = str(frame.f_globals.get("__name__")).partition(".")[0]
             if code.co_name == "import_module":
                 self.accesses.modules.add(str(frame.f_locals.get("name")))
-            self._add_values(frame.f_locals.values(), is_passed=package not in sys.stdlib_module_names)
+            self._add_values(frame.f_locals.values(), is_passed=_get_package(frame) not in sys.stdlib_module_names)
         frame.f_trace_lines = False
         return self._trace_own_return if is_own else self._trace_library_return
 
@@ -152,6 +163,10 @@ class AccessRecorder:
             self._texts.add((text, is_passed))
             if os.path.exists(text):  # noqa: PTH110 - unlike `Path`, it accepts any text
                 (self.accesses.passed if is_passed else self.accesses.named).add(_to_absolute(text))
+
+
+def _get_package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _execute_module(loader: SourceFileLoader, module: ModuleType) -> None:

@@ -137,12 +137,15 @@ def _list_hub_repositories(accesses: Accesses) -> Iterator[Path]:
     for path in map(Path, accesses.read | accesses.passed | accesses.named):
         for parent in path.parents:
             if parent.name.startswith(HUB_REPOSITORY_PREFIX):
-                yield from list_hub_folders(parent)
+                yield from list_hub_folders(parent, [str(path)])
 
 
-def list_hub_folders(repository: Path) -> list[Path]:
-    """Return the folders that a cached repository needs offline, without the revisions that no reference names."""
+def list_hub_folders(repository: Path, texts: Collection[str]) -> list[Path]:
+    """Return the folders that a cached repository needs offline: the revisions that a reference or a text names."""
     revisions = [path.read_text().strip() for path in (repository / "refs").rglob("*") if path.is_file()]
+    for snapshot in (repository / "snapshots").glob("*"):
+        if any(snapshot.name in text for text in texts):
+            revisions.append(snapshot.name)
     snapshots = [repository / "snapshots" / revision for revision in revisions] or [repository / "snapshots"]
     return [path for path in (repository / "refs", repository / ".no_exist", *snapshots) if path.is_dir()]
 
@@ -158,4 +161,4 @@ def list_named_repositories(texts: Collection[str]) -> Iterator[Path]:
     for repository in Path(os.environ.get("HF_HUB_CACHE") or home / "hub").glob(f"{HUB_REPOSITORY_PREFIX}*"):
         name = repository.name.removeprefix(HUB_REPOSITORY_PREFIX).replace("--", "/")
         if any(name in text for text in texts):
-            yield from list_hub_folders(repository)
+            yield from list_hub_folders(repository, texts)

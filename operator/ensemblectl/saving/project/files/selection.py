@@ -82,7 +82,9 @@ def select_files(patterns: Patterns, elsewhere: Elsewhere, usage: Usage, destina
     selector.add_folder(root)
     included = [root / pattern for pattern in patterns.include if not (root / pattern).is_relative_to(root)]
     read_folders = {parent for path in usage.read for parent in path.parents}
-    hub_folders = chain.from_iterable(map(list_hub_folders, filter(_is_hub_repository, read_folders)))
+    folder_names = {folder.name for folder in read_folders}
+    repositories = filter(_is_hub_repository, read_folders)
+    hub_folders = chain.from_iterable(list_hub_folders(repository, folder_names) for repository in repositories)
     for folder in sorted({*elsewhere.whole_folders, *hub_folders, *filter(Path.is_dir, included)}):
         selector.add_folder(folder)
     for folder in sorted(elsewhere.folders):
